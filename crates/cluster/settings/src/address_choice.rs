@@ -54,11 +54,11 @@ impl Candidates {
 
     pub fn choose(&self, family: IpFamily) -> Option<(&HostAddress, Standing)> {
         for known in self.known_in(family) {
-            let same = self.present.iter().find(|current| current.address == known.address);
-            if let Some(current) =
-                same.or_else(|| self.present.iter().find(|current| known.is_continued_by(current)))
-            {
-                return Some((current, Standing::Established));
+            if let Some(same) = self.present.iter().find(|current| current.address == known.address) {
+                return Some((same, Standing::Established));
+            }
+            if let Some(successor) = self.present.iter().find(|current| known.is_continued_by(current)) {
+                return Some((successor, Standing::Established));
             }
         }
 
@@ -76,8 +76,13 @@ impl Candidates {
     /// One address for each family that the host has. The cluster's families come first; then IPv4, unless only IPv6 leads to
     /// other hosts.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let mut chosen: Vec<_> =
-            IpFamily::ALL.into_iter().filter_map(|family| Some(self.choose(family)?.0)).collect();
+        let mut chosen = Vec::new();
+        for family in IpFamily::ALL {
+            if let Some((address, _)) = self.choose(family) {
+                chosen.push(address);
+            }
+        }
+
         let rank = |own: &HostAddress| {
             (!self.families.contains(&IpFamily::of(own.address)), own.reach == Reach::Host)
         };
@@ -104,12 +109,15 @@ impl Candidates {
             None => families.extend(IpFamily::ALL),
         }
 
-        families.into_iter().find_map(|family| {
-            let (chosen, standing) = self.choose(family)?;
+        for family in families {
+            let Some((chosen, standing)) = self.choose(family) else { continue };
             // Even a fallback is better than loopback.
             let is_usable = standing != Standing::Fallback || running.is_empty();
-            (is_usable && !running.contains(&chosen.address)).then_some((chosen.address, standing))
-        })
+            if is_usable && !running.contains(&chosen.address) {
+                return Some((chosen.address, standing));
+            }
+        }
+        None
     }
 
     /// The known addresses of a node that has run with `used`.

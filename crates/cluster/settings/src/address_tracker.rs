@@ -7,13 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use api_machinery::range::Range;
-use host::ip_family::IpFamily;
 use host::links::{HostAddress, Monitor, Reach};
 use serde_json::{Value, json};
 
 use crate::address_choice::{Candidates, KnownAddress, Standing};
-use crate::addressing::{AddressingFlags, PINNED};
+use crate::addressing::{AddressingFlags, PINNED, comma_separated, family_of};
 use crate::cluster::ClusterSettings;
 use crate::interface::Interface;
 
@@ -22,7 +20,7 @@ const RECORD: &str = "node-addresses.json";
 const RECORD_FORMAT: u64 = 1;
 /// How long a node waits for an address that it has had, before it uses another.
 pub const KNOWN_ADDRESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// A lease comes as several changes, and so does every pod's link.
+/// A DHCP lease arrives as several netlink events, and so does every pod's link.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Reads the host's addresses for one server or agent.
@@ -62,8 +60,7 @@ impl AddressTracker {
         if cidrs.is_empty() {
             cidrs = ClusterSettings::stored_service_cidrs(&self.data_dir);
         }
-        let family = |range: &Range| if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
-        Ok(Candidates { present, known: self.known.clone(), families: cidrs.iter().map(family).collect() })
+        Ok(Candidates { present, known: self.known.clone(), families: cidrs.iter().map(family_of).collect() })
     }
 
     /// Describes an address that the node has had and the host lacks. An unreadable host is left to [`Self::pin`].
@@ -80,10 +77,15 @@ impl AddressTracker {
 
         let used = self.flags.node_ips();
         if let Some(known) = pinned.missing() {
-            tracing::warn!(missing = %known.address, addresses = ?used, "starting with other addresses until the node's own is back");
+            tracing::warn!(
+                missing = %known.address,
+                addresses = comma_separated(&used),
+                "starting with other addresses until the node's own is back"
+            );
         } else if pinned.present.is_empty() {
             tracing::warn!("this host has no network; using loopback until it gets an address");
         }
+
         self.known = pinned.known_after(&pinned.addresses());
         Ok(())
     }
@@ -94,6 +96,7 @@ impl AddressTracker {
         let mut alternative_since = None;
         loop {
             tokio::time::sleep(SETTLE_TIME).await;
+
             let tracker = self.clone();
             match small_code::spawn_blocking(move || tracker.find_better_address()).await? {
                 Ok(Some((address, Standing::Established))) => return Ok(address),

@@ -15,9 +15,15 @@ use host::network::NodeRanges;
 use crate::address_choice::Candidates;
 use crate::interface::Interface;
 
-/// The default CIDRs, for IPv4 and IPv6. They are those of k3s.
-const POD_CIDRS: [&str; 2] = ["10.42.0.0/16", "fd00:42::/56"];
-const SERVICE_CIDRS: [&str; 2] = ["10.43.0.0/16", "fd00:43::/112"];
+/// A default CIDR for each IP family.
+struct DefaultCidrs {
+    v4: &'static str,
+    v6: &'static str,
+}
+
+/// The defaults are those of k3s.
+const POD_CIDRS: DefaultCidrs = DefaultCidrs { v4: "10.42.0.0/16", v6: "fd00:42::/56" };
+const SERVICE_CIDRS: DefaultCidrs = DefaultCidrs { v4: "10.43.0.0/16", v6: "fd00:43::/112" };
 /// The CNI configuration of the last start, below the data directory. It has a default route for each family.
 const CNI_CONFIG: &str = "agent/cni/net.d/10-skiff.conflist";
 /// The offset of the cluster DNS address in a Service CIDR.
@@ -55,8 +61,8 @@ impl AddressingFlags {
         if !self.node_ip.is_empty() {
             return self.node_ip.clone();
         }
+
         let given = self.configured_cidrs();
-        let family = |range: &Range| if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
         let pinned = PINNED.get().map(Candidates::addresses);
         if let Some(addresses) = pinned.as_ref().or(self.flannel_iface.as_ref().map(|link| &link.addresses)) {
             let of_family =
@@ -65,10 +71,14 @@ impl AddressingFlags {
             let first = addresses.first().copied().unwrap_or(Ipv4Addr::LOCALHOST.into());
             return if found.is_empty() { vec![first] } else { found };
         }
-        // The fallback reports why addresses cannot be listed.
-        let found =
-            given.iter().filter_map(|range| host::links::primary_address(family(range)).ok().flatten());
-        let found: Vec<IpAddr> = found.collect();
+
+        // Errors are ignored here, since the fallback reports why addresses cannot be listed.
+        let mut found = Vec::new();
+        for range in given {
+            if let Ok(Some(address)) = host::links::primary_address(family_of(range)) {
+                found.push(address);
+            }
+        }
         if found.is_empty() { vec![host::system::primary_address()] } else { found }
     }
 
@@ -88,7 +98,9 @@ impl AddressingFlags {
     /// The node's addresses, followed by those that it has had and may get back.
     pub fn known_ips(&self) -> Vec<IpAddr> {
         let mut addresses = self.node_ips();
-        for known in PINNED.get().map(|pinned| pinned.known_after(&addresses)).unwrap_or_default() {
+        let Some(pinned) = PINNED.get() else { return addresses };
+
+        for known in pinned.known_after(&addresses) {
             if !addresses.contains(&known.address) {
                 addresses.push(known.address);
             }
@@ -99,9 +111,10 @@ impl AddressingFlags {
     /// Describes what `--flannel-iface` lacks at this moment. An unreadable host is reported when the flags are parsed.
     pub fn missing_on_interface(&self) -> Option<String> {
         let Interface { name, addresses } = Interface::find(self.interface_name()?).ok()?;
-        let is_ready =
-            !addresses.is_empty() && self.node_ip.iter().all(|address| addresses.contains(address));
-        (!is_ready).then(|| format!("the interface {name:?} of --flannel-iface and its address"))
+        if !addresses.is_empty() && self.node_ip.iter().all(|address| addresses.contains(address)) {
+            return None;
+        }
+        Some(format!("the interface {name:?} of --flannel-iface and its address"))
     }
 
     /// The node's address in the family of the primary Service CIDR, and so of the `kubernetes` Service; else its first.
@@ -128,29 +141,30 @@ impl AddressingFlags {
     pub fn kept_family(&self, data_dir: &Path) -> Option<OsString> {
         let network = offload::fs::read_to_string(data_dir.join(CNI_CONFIG)).unwrap_or_default();
         let is_derived = self.cluster_cidr.is_empty() && self.service_cidr.is_empty();
-        let would_change =
-            is_derived && network.contains("\"0.0.0.0/0\"") && !self.cluster_cidrs()[0].is_v4();
-        would_change.then(|| format!("--cluster-cidr={}", POD_CIDRS[0]).into())
+        let was_ipv4 = network.contains("\"0.0.0.0/0\"");
+        if !is_derived || !was_ipv4 || self.cluster_cidrs()[0].is_v4() {
+            return None;
+        }
+        Some(format!("--cluster-cidr={}", POD_CIDRS.v4).into())
     }
 
     /// What a node routes locally.
     pub fn node_ranges(&self) -> NodeRanges {
-        let list = |ranges: Vec<Range>| ranges.iter().map(Range::to_string).collect::<Vec<_>>().join(",");
         NodeRanges {
-            pods: list(self.cluster_cidrs()),
-            services: list(self.service_cidrs()),
+            pods: comma_separated(&self.cluster_cidrs()),
+            services: comma_separated(&self.service_cidrs()),
             local: self.cluster_dns(),
         }
     }
 
     /// `--cluster-cidr`, or the default for each of the cluster's IP families.
     pub fn cluster_cidrs(&self) -> Vec<Range> {
-        self.or_default(&self.cluster_cidr, POD_CIDRS)
+        self.cidrs_or_default(&self.cluster_cidr, POD_CIDRS)
     }
 
     /// `--service-cidr`, or the default for each of the cluster's IP families.
     pub fn service_cidrs(&self) -> Vec<Range> {
-        self.or_default(&self.service_cidr, SERVICE_CIDRS)
+        self.cidrs_or_default(&self.service_cidr, SERVICE_CIDRS)
     }
 
     /// `--cluster-dns`, or the tenth address of each Service CIDR. A smaller CIDR gives its last usable address.
@@ -158,32 +172,36 @@ impl AddressingFlags {
         if !self.cluster_dns.is_empty() {
             return self.cluster_dns.clone();
         }
-        let derive = |range: &Range| {
-            if range.contains(USUAL_DNS) {
-                Some(USUAL_DNS)
-            } else {
-                range.nth(DNS_OFFSET.min(range.size().saturating_sub(2)))
-            }
-        };
-        self.service_cidrs().iter().filter_map(derive).collect()
+
+        self.service_cidrs().iter().filter_map(default_dns_address).collect()
     }
 
-    /// The families are those of the CIDR flag that is set. Without one, a cluster is IPv4 unless its node has only IPv6.
-    fn or_default(&self, given: &[Range], [v4, v6]: [&str; 2]) -> Vec<Range> {
+    fn cidrs_or_default(&self, given: &[Range], defaults: DefaultCidrs) -> Vec<Range> {
         if !given.is_empty() {
             return given.to_vec();
         }
-        let mut families: Vec<bool> =
-            self.cluster_cidr.iter().chain(&self.service_cidr).map(Range::is_v4).collect();
-        if families.is_empty() {
-            // A cluster keeps its family while the host has no address in it.
-            let stored = PINNED.get().and_then(|pinned| pinned.families.first());
-            families.push(match stored {
-                Some(family) => *family == IpFamily::V4,
-                None => self.node_ips().iter().any(IpAddr::is_ipv4),
-            });
+
+        let texts = self.cluster_families().into_iter().map(|family| match family {
+            IpFamily::V4 => defaults.v4,
+            IpFamily::V6 => defaults.v6,
+        });
+        texts.map(|text| text.parse().expect("a valid CIDR")).collect()
+    }
+
+    /// The families of the CIDR flag that is set. Without one, a cluster is IPv4 unless its node has only IPv6.
+    fn cluster_families(&self) -> Vec<IpFamily> {
+        let configured = self.configured_cidrs();
+        if !configured.is_empty() {
+            return configured.iter().map(family_of).collect();
         }
-        families.into_iter().map(|is_v4| if is_v4 { v4 } else { v6 }.parse().expect("a valid CIDR")).collect()
+
+        // A cluster keeps its family while the host has no address in it.
+        if let Some(stored) = PINNED.get().and_then(|pinned| pinned.families.first()) {
+            return vec![*stored];
+        }
+
+        let has_ipv4 = self.node_ips().iter().any(IpAddr::is_ipv4);
+        vec![if has_ipv4 { IpFamily::V4 } else { IpFamily::V6 }]
     }
 
     /// Refuses two values of one family, and CIDRs that overlap each other or the node's address, which would cut it off
@@ -194,6 +212,7 @@ impl AddressingFlags {
         check_one_per_family("--cluster-cidr", self.cluster_cidr.iter().map(Range::is_v4))?;
         check_one_per_family("--service-cidr", self.service_cidr.iter().map(Range::is_v4))?;
         self.check_interface()?;
+
         let pods = self.cluster_cidrs();
         let services = self.service_cidrs();
         let addresses = self.node_ips();
@@ -211,12 +230,13 @@ impl AddressingFlags {
                 "--cluster-dns: the cluster has no Service CIDR in the IP family of {address}"
             );
         }
-        for pods in &pods {
-            services
-                .iter()
-                .try_for_each(|services| check_no_overlap(pods, services))
-                .context("--cluster-cidr")?;
+
+        for pod_cidr in &pods {
+            for service_cidr in &services {
+                check_no_overlap(pod_cidr, service_cidr).context("--cluster-cidr")?;
+            }
         }
+
         for (flag, ranges) in [("--cluster-cidr", pods), ("--service-cidr", services)] {
             for range in ranges {
                 if let Some(address) = addresses.iter().find(|address| range.contains(**address)) {
@@ -236,6 +256,7 @@ impl AddressingFlags {
             !addresses.is_empty(),
             "--flannel-iface: this host has no network interface {name:?} with an IP address"
         );
+
         for address in &self.node_ip {
             ensure!(
                 addresses.contains(address),
@@ -245,6 +266,23 @@ impl AddressingFlags {
         }
         Ok(())
     }
+}
+
+pub(crate) fn family_of(range: &Range) -> IpFamily {
+    if range.is_v4() { IpFamily::V4 } else { IpFamily::V6 }
+}
+
+pub(crate) fn comma_separated(values: &[impl ToString]) -> String {
+    values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+fn default_dns_address(service_cidr: &Range) -> Option<IpAddr> {
+    if service_cidr.contains(USUAL_DNS) {
+        return Some(USUAL_DNS);
+    }
+
+    let last_usable = service_cidr.size().saturating_sub(2);
+    service_cidr.nth(DNS_OFFSET.min(last_usable))
 }
 
 fn cidr_parser(flag: &'static str) -> impl Fn(&str) -> Result<Range> + Clone + Send + Sync + 'static {

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use small_code::CollectBTree;
 use transport::retry::Backoff;
 
-use crate::addressing::AddressingFlags;
+use crate::addressing::{AddressingFlags, comma_separated};
 use crate::recorded::Recorded;
 
 const NAMESPACE: &str = "kube-system";
@@ -66,16 +66,17 @@ pub struct ClusterSettings(BTreeMap<String, String>);
 impl ClusterSettings {
     /// The settings of a server with these flags.
     pub fn of<T>(flags: &Recorded<T>, addressing: &AddressingFlags) -> Self {
-        fn list(values: &[impl ToString]) -> String {
-            values.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+        let mut values = BTreeMap::new();
+        for &name in SHARED_FLAGS.into_iter().flatten() {
+            if let Some(value) = flags.value(name) {
+                values.insert(name.to_owned(), value.to_owned());
+            }
         }
-        let names = SHARED_FLAGS.into_iter().flatten();
-        let mut values: BTreeMap<String, String> = names
-            .filter_map(|name| Some(((*name).to_owned(), flags.value(name)?.to_owned())))
-            .collect_btree();
-        values.insert("cluster-cidr".to_owned(), list(&addressing.cluster_cidrs()));
-        values.insert("service-cidr".to_owned(), list(&addressing.service_cidrs()));
-        values.insert("cluster-dns".to_owned(), list(&addressing.cluster_dns()));
+
+        values.insert("cluster-cidr".to_owned(), comma_separated(&addressing.cluster_cidrs()));
+        values.insert("service-cidr".to_owned(), comma_separated(&addressing.service_cidrs()));
+        values.insert("cluster-dns".to_owned(), comma_separated(&addressing.cluster_dns()));
+
         // A server that spells out the default does not differ from one that leaves it out.
         if flags.value(EXTERNAL_IP) == Some("false") {
             values.remove(EXTERNAL_IP);
@@ -85,7 +86,9 @@ impl ClusterSettings {
 
     /// Adds the control plane VIP, if there is one.
     pub fn with_vip(mut self, vip: Option<SocketAddr>) -> Self {
-        self.0.extend(vip.map(|vip| (VIP.to_owned(), vip.to_string())));
+        if let Some(vip) = vip {
+            self.0.insert(VIP.to_owned(), vip.to_string());
+        }
         self
     }
 
@@ -112,7 +115,7 @@ impl ClusterSettings {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Reads the ConfigMap. `None` if the server publishes none, as an older or a stock one.
+    /// Reads the ConfigMap. `None` if the server publishes none, like an older version or upstream's.
     pub async fn fetch(client: &kube::Client) -> Result<Option<Self>> {
         let found = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(NAME).await;
         match found {
@@ -143,7 +146,10 @@ impl ClusterSettings {
 
     /// Refuses, before a server changes anything, CIDRs that replace those of its last start.
     pub fn check_restart(&self, data_dir: &Path) -> Result<()> {
-        Self::read(&data_dir.join(RECORD)).map_or(Ok(()), |earlier| self.check_change(&earlier))
+        match Self::read(&data_dir.join(RECORD)) {
+            Some(earlier) => self.check_change(&earlier),
+            None => Ok(()),
+        }
     }
 
     /// Records the CIDRs of an imported cluster, so that even its first start refuses others.
@@ -152,13 +158,16 @@ impl ClusterSettings {
     }
 
     fn read(path: &Path) -> Option<Self> {
-        let copy = serde_json::from_slice::<Value>(&offload::fs::read(path).ok()?).ok();
-        let copy = copy.filter(|copy| copy["format"] == COPY_FORMAT);
-        let values = copy.and_then(|mut copy| serde_json::from_value(copy["settings"].take()).ok());
-        if values.is_none() {
-            tracing::warn!(path = %path.display(), "ignoring an invalid copy of the cluster's settings");
+        let bytes = offload::fs::read(path).ok()?;
+        if let Ok(mut copy) = serde_json::from_slice::<Value>(&bytes)
+            && copy["format"] == COPY_FORMAT
+            && let Ok(values) = serde_json::from_value(copy["settings"].take())
+        {
+            return Some(Self(values));
         }
-        values.map(Self)
+
+        tracing::warn!(path = %path.display(), "ignoring an invalid copy of the cluster's settings");
+        None
     }
 
     fn save(&self, path: &Path) -> Result<()> {
@@ -180,6 +189,7 @@ impl ClusterSettings {
         if let Ok(Some(earlier)) = fetch_within(&context.client, REFRESH_TIMEOUT).await {
             self.check_change(&earlier)?;
         }
+
         // A full disk must not keep it from starting either.
         let record = data_dir.join(RECORD);
         if Self::read(&record).as_ref() != Some(&self)
@@ -187,9 +197,11 @@ impl ClusterSettings {
         {
             tracing::warn!("{error:#}");
         }
+
         let api = Api::<ConfigMap>::namespaced(context.client.clone(), NAMESPACE);
         let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api)).await;
         let done = matches!(first, Ok(Ok(())));
+
         let retry = async move {
             let mut backoff = RETRY;
             while !done && let Err(error) = self.write(&api).await {
@@ -206,13 +218,20 @@ impl ClusterSettings {
     /// Nodes keep their pod CIDRs and Services their cluster IPs, so a CIDR can be added but not replaced.
     fn check_change(&self, earlier: &Self) -> Result<()> {
         self.check_encryption_is_kept(earlier)?;
+        self.check_cidrs_are_kept(earlier, "cluster-cidr", Range::covers)?;
+        self.check_cidrs_are_kept(earlier, "service-cidr", Range::eq)
+    }
 
-        let covers: fn(&Range, &Range) -> bool = Range::covers;
-        for (name, keeps) in [("cluster-cidr", covers), ("service-cidr", Range::eq)] {
-            let current = self.ranges(name);
-            let is_kept =
-                |(index, old): &(usize, Range)| current.get(*index).is_some_and(|new| keeps(new, old));
-            if let Some((_, old)) = earlier.ranges(name).into_iter().enumerate().find(|old| !is_kept(old)) {
+    /// `keeps` says whether a new CIDR may take the place of an old one.
+    fn check_cidrs_are_kept(
+        &self,
+        earlier: &Self,
+        name: &str,
+        keeps: fn(&Range, &Range) -> bool,
+    ) -> Result<()> {
+        let current = self.ranges(name);
+        for (index, old) in earlier.ranges(name).iter().enumerate() {
+            if !current.get(index).is_some_and(|new| keeps(new, old)) {
                 bail!(
                     "--{name}: this cluster uses {old}, which cannot be replaced while it has addresses from it; pass \
                      --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME} \
@@ -226,11 +245,7 @@ impl ClusterSettings {
 
     /// Agents follow the server that started last, so a forgotten flag would turn encryption off for all.
     fn check_encryption_is_kept(&self, earlier: &Self) -> Result<()> {
-        let uses_wireguard = |settings: &Self| {
-            let backend = settings.get("flannel-backend").or(settings.get("pod-network"));
-            backend.is_some_and(|backend| backend.starts_with("wireguard"))
-        };
-        if uses_wireguard(earlier) && !uses_wireguard(self) && self.get("flannel-backend").is_none() {
+        if earlier.uses_wireguard() && !self.uses_wireguard() && self.get("flannel-backend").is_none() {
             bail!(
                 "--flannel-backend: this cluster encrypts its pod traffic; pass --flannel-backend wireguard-native, or name \
                  another backend to turn that off"
@@ -239,17 +254,28 @@ impl ClusterSettings {
         Ok(())
     }
 
+    fn uses_wireguard(&self) -> bool {
+        let backend = self.get("flannel-backend").or(self.get("pod-network"));
+        backend.is_some_and(|backend| backend.starts_with("wireguard"))
+    }
+
     async fn write(&self, api: &Api<ConfigMap>) -> kube::Result<()> {
         let Some(mut map) = api.get_opt(NAME).await? else {
             let mut map = ConfigMap { data: Some(self.0.clone()), ..ConfigMap::default() };
             map.metadata.name = Some(NAME.to_owned());
             return api.create(&PostParams::default(), &map).await.map(drop);
         };
+
         let earlier = map.data.replace(self.0.clone()).unwrap_or_default();
         if earlier == self.0 {
             return Ok(());
         }
-        tracing::warn!(?earlier, current = ?self.0, "the cluster's settings changed; all servers need the same flags");
+
+        tracing::warn!(
+            earlier = format_as_flags(&earlier),
+            current = format_as_flags(&self.0),
+            "the cluster's settings changed; all servers need the same flags"
+        );
         api.replace(NAME, &PostParams::default(), &map).await.map(drop)
     }
 
@@ -258,27 +284,33 @@ impl ClusterSettings {
         let mut arguments = Vec::new();
         let mut conflicts = Vec::new();
         for group in SHARED_FLAGS {
-            let is_given = group.iter().any(|name| own.is_given(name));
+            let is_group_given = group.iter().any(|name| own.is_given(name));
             for name in group.iter().copied() {
                 let server_value = self.get(name);
                 if server_value == own.value(name) {
                     continue;
                 }
-                match server_value {
-                    _ if is_given && name == STORAGE_PATH => {}
-                    _ if own.is_given(name) => conflicts.push(format!(
+
+                if own.is_given(name) && name != STORAGE_PATH {
+                    conflicts.push(format!(
                         "--{name} is {} on this node, but {} on the server; remove the flag to use the server's setting",
                         own.value(name).unwrap_or_default(),
                         server_value.unwrap_or("not set").escape_debug(),
-                    )),
-                    Some("true") if !is_given && own.value(name) == Some("false") => arguments.push(format!("--{name}").into()),
-                    Some(value) if !is_given => arguments.push(format!("--{name}={value}").into()),
-                    _ => {}
+                    ));
+                } else if !is_group_given && let Some(value) = server_value {
+                    let is_switch = value == "true" && own.value(name) == Some("false");
+                    let argument = if is_switch { format!("--{name}") } else { format!("--{name}={value}") };
+                    arguments.push(argument.into());
                 }
             }
         }
         FlagDifferences { arguments, conflicts }
     }
+}
+
+fn format_as_flags(values: &BTreeMap<String, String>) -> String {
+    let flags: Vec<String> = values.iter().map(|(name, value)| format!("--{name}={value}")).collect();
+    flags.join(" ")
 }
 
 /// How a node's flags differ from the cluster's settings.
@@ -316,10 +348,15 @@ impl<T: Args + Clone> Adoption<T> {
 
     /// The agent's flags, completed by the cluster's settings.
     pub fn flags(&self) -> Result<Recorded<T>> {
-        let Some(known) = &self.known else { return Ok(self.own.clone()) };
-        self.own
-            .with(known.compare_with(&self.own).arguments)
-            .context("this version cannot use the server's settings")
+        match &self.known {
+            Some(known) => self.flags_with(known),
+            None => Ok(self.own.clone()),
+        }
+    }
+
+    fn flags_with(&self, settings: &ClusterSettings) -> Result<Recorded<T>> {
+        let arguments = settings.compare_with(&self.own).arguments;
+        self.own.with(arguments).context("this version cannot use the server's settings")
     }
 
     /// Fetches the settings, unless the server is down, and warns of flags that contradict them.
@@ -329,18 +366,22 @@ impl<T: Args + Clone> Adoption<T> {
             Ok(found) => self.accept(found)?,
             Err(error) => tracing::warn!("{error:#}; starting with the last known ones"),
         }
-        for conflict in self.known.iter().flat_map(|known| known.compare_with(&self.own).conflicts) {
-            tracing::warn!("{conflict}");
+
+        if let Some(known) = &self.known {
+            for conflict in known.compare_with(&self.own).conflicts {
+                tracing::warn!("{conflict}");
+            }
         }
         Ok(())
     }
 
     fn accept(&mut self, found: Option<ClusterSettings>) -> Result<()> {
         self.is_current = true;
-        if let Some(found) = found.filter(|found| Some(found) != self.known.as_ref()) {
-            self.own
-                .with(found.compare_with(&self.own).arguments)
-                .context("this version cannot use the server's settings")?;
+        if let Some(found) = found
+            && Some(&found) != self.known.as_ref()
+        {
+            // A copy that does not parse would keep the agent from starting.
+            self.flags_with(&found)?;
             found.save(&self.data_dir.join(AGENT_COPY))?;
             self.known = Some(found);
         }
@@ -349,13 +390,17 @@ impl<T: Args + Clone> Adoption<T> {
 
     /// Until shutdown, restarts this process in place when the server's settings change its flags. Containers keep running.
     pub async fn follow(self, context: Context) -> Result<()> {
-        context.shutdown.run_until_cancelled(self.poll(&context.client)).await.map_or(Ok(()), Err)
+        match context.shutdown.run_until_cancelled(self.poll(&context.client)).await {
+            Some(restart_error) => Err(restart_error),
+            None => Ok(()),
+        }
     }
 
     async fn poll(mut self, client: &kube::Client) -> anyhow::Error {
         let running =
             self.known.as_ref().map(|known| known.compare_with(&self.own).arguments).unwrap_or_default();
         let running_vip = self.known.as_ref().and_then(ClusterSettings::vip);
+
         let mut backoff = RETRY;
         loop {
             tokio::time::sleep(if self.is_current { POLL_INTERVAL } else { backoff.next_delay() }).await;
@@ -363,9 +408,11 @@ impl<T: Args + Clone> Adoption<T> {
             let Ok(found) = fetch_within(client, FIRST_TIMEOUT).await else { continue };
             if let Err(error) = self.accept(found) {
                 tracing::warn!("{error:#}");
-            } else if self.known.as_ref().is_some_and(|known| {
-                known.compare_with(&self.own).arguments != running || known.vip() != running_vip
-            }) {
+                continue;
+            }
+
+            let Some(known) = &self.known else { continue };
+            if known.compare_with(&self.own).arguments != running || known.vip() != running_vip {
                 tracing::info!("the cluster's settings changed; restarting");
                 return restart_process();
             }
@@ -384,9 +431,10 @@ async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option
 pub fn restart_process() -> anyhow::Error {
     let mut words = std::env::args_os();
     let program = PathBuf::from(words.next().unwrap_or_default());
-    let token: Vec<_> =
-        std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token)).into_iter().collect();
-    let error = host::process::exec(&program, &words.collect::<Vec<_>>(), &token);
+    let arguments: Vec<_> = words.collect();
+    let token = std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token));
+
+    let error = host::process::exec(&program, &arguments, token.as_slice());
     anyhow::Error::new(error).context("cannot restart with the new settings")
 }
 

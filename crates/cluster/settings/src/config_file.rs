@@ -34,10 +34,14 @@ pub(crate) struct ConfigFile {
 
 /// Reads the file and then its drop-ins. Only the default file may be missing together with its drop-ins.
 pub(crate) fn read_all(path: &Path, may_be_missing: bool) -> Result<Vec<ConfigFile>> {
-    let drop_ins = drop_ins(path)?;
+    let mut paths = drop_ins(path)?;
     let is_missing = matches!(path.lstat(), Err(error) if error.kind() == ErrorKind::NotFound);
-    let main = (!is_missing || (drop_ins.is_empty() && !may_be_missing)).then(|| path.to_owned());
-    main.into_iter().chain(drop_ins).map(read).collect()
+    let is_required = paths.is_empty() && !may_be_missing;
+    if !is_missing || is_required {
+        paths.insert(0, path.to_owned());
+    }
+
+    paths.into_iter().map(read).collect()
 }
 
 fn read(path: PathBuf) -> Result<ConfigFile> {
@@ -45,6 +49,7 @@ fn read(path: PathBuf) -> Result<ConfigFile> {
     offload::fs::File::open(&path)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
         .with_context(|| format!("cannot read {}", path.display()))?;
+
     let settings = yaml::settings(&bytes).with_context(|| path.display().to_string())?;
     Ok(ConfigFile { path, settings })
 }
@@ -57,6 +62,7 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.with_context(failed)?,
     };
+
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry.with_context(failed)?;
@@ -67,6 +73,7 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
         }
         ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());
     }
+
     files.stable_sort();
     Ok(files)
 }
@@ -75,10 +82,12 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
 pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
     let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none())?;
     let last = files.into_iter().flat_map(|file| file.settings).rfind(|setting| setting.key == key);
-    Ok(last
-        .and_then(|mut setting| setting.values.pop())
-        .map(|value| value.text)
-        .filter(|text| !text.is_empty()))
+    let Some(mut setting) = last else { return Ok(None) };
+
+    match setting.values.pop() {
+        Some(value) if !value.text.is_empty() => Ok(Some(value.text)),
+        _ => Ok(None),
+    }
 }
 
 /// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.

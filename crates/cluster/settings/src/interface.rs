@@ -21,14 +21,16 @@ impl Interface {
     /// Looks up an interface's addresses.
     pub fn find(name: &str) -> Result<Self> {
         let links = list_links()?;
-        let link = links.iter().find(|link| link.name == name);
         let ipv6_table = match offload::fs::read_to_string("/proc/thread-self/net/if_inet6") {
             // IPv6 is turned off.
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
             table => table.context("cannot list the host's IPv6 addresses")?,
         };
-        let mut addresses: Vec<IpAddr> =
-            link.iter().flat_map(|link| &link.addresses).copied().map(IpAddr::V4).collect();
+
+        let mut addresses = Vec::new();
+        if let Some(link) = links.iter().find(|link| link.name == name) {
+            addresses.extend(link.addresses.iter().copied().map(IpAddr::V4));
+        }
         addresses.extend(ipv6_table.lines().filter_map(|row| stable_ipv6_address(row, name)));
         Ok(Self { name: name.to_owned(), addresses })
     }
@@ -48,8 +50,12 @@ fn stable_ipv6_address(row: &str, interface: &str) -> Option<IpAddr> {
     let fields: Vec<&str> = row.split_whitespace().collect();
     let [address, _index, _prefix, scope, flags, name] = fields[..] else { return None };
     let is_stable = u32::from_str_radix(flags, 16).ok()? & UNSTABLE_FLAGS == 0;
-    let address = Ipv6Addr::from_bits(u128::from_str_radix(address, 16).ok()?);
-    (name == interface && scope == GLOBAL_SCOPE && is_stable).then_some(address.into())
+    if name != interface || scope != GLOBAL_SCOPE || !is_stable {
+        return None;
+    }
+
+    let bits = u128::from_str_radix(address, 16).ok()?;
+    Some(Ipv6Addr::from_bits(bits).into())
 }
 
 #[cfg(test)]

@@ -6,7 +6,6 @@ use std::ops::{Deref, DerefMut};
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-use small_code::CollectBTree;
 
 /// The flags `T`, and the arguments that reproduce them. Changes through `DerefMut` are not recorded.
 #[derive(Clone, Debug)]
@@ -67,17 +66,22 @@ fn reproduce_arguments(flag: &Arg, name: &str, matches: &ArgMatches) -> Vec<OsSt
         ArgAction::Count => return vec![long; usize::from(matches.get_count(id))],
         _ => {}
     }
+
     let mut words = Vec::new();
     for occurrence in matches.get_raw_occurrences(id).into_iter().flatten() {
         let mut values: Vec<OsString> = occurrence.map(OsStr::to_owned).collect();
         if let Some(delimiter) = flag.get_value_delimiter() {
             values = vec![values.join(OsStr::new(&delimiter.to_string()))];
         }
+
         match values.as_slice() {
             [value] if flag.is_require_equals_set() || value.as_encoded_bytes().starts_with(b"-") => {
                 words.push([long.clone(), value.clone()].join(OsStr::new("=")));
             }
-            _ => words.extend(std::iter::once(long.clone()).chain(values)),
+            _ => {
+                words.push(long.clone());
+                words.extend(values);
+            }
         }
     }
     words
@@ -86,22 +90,25 @@ fn reproduce_arguments(flag: &Arg, name: &str, matches: &ArgMatches) -> Vec<OsSt
 impl<T: Args> FromArgMatches for Recorded<T> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let command = T::augment_args(Command::new("flags"));
-        let given = command.get_arguments().filter_map(|flag| {
-            let name = flag.get_long()?;
-            let source = matches.value_source(flag.get_id().as_str())?;
-            (source != ValueSource::DefaultValue)
-                .then(|| GivenFlag { name: name.to_owned(), words: reproduce_arguments(flag, name, matches) })
-        });
-        let values = command.get_arguments().filter_map(|flag| {
-            let values: Vec<_> =
-                matches.get_raw(flag.get_id().as_str())?.map(OsStr::to_string_lossy).collect();
-            Some((flag.get_long()?.to_owned(), values.join(",")))
-        });
-        Ok(Self {
-            given: given.collect(),
-            values: values.collect_btree(),
-            flags: T::from_arg_matches(matches)?,
-        })
+        let mut given = Vec::new();
+        let mut values = BTreeMap::new();
+
+        for flag in command.get_arguments() {
+            let Some(name) = flag.get_long() else { continue };
+            let id = flag.get_id().as_str();
+            if matches.value_source(id).is_some_and(|source| source != ValueSource::DefaultValue) {
+                given.push(GivenFlag {
+                    name: name.to_owned(),
+                    words: reproduce_arguments(flag, name, matches),
+                });
+            }
+            if let Some(raw) = matches.get_raw(id) {
+                let texts: Vec<_> = raw.map(OsStr::to_string_lossy).collect();
+                values.insert(name.to_owned(), texts.join(","));
+            }
+        }
+
+        Ok(Self { given, values, flags: T::from_arg_matches(matches)? })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

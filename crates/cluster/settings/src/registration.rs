@@ -47,7 +47,7 @@ pub struct RegistrationFlags {
     pub node_external_ip: Vec<IpAddr>,
 }
 
-fn check_pair(key: &str, value: &str) -> Result<()> {
+fn validate_key_and_value(key: &str, value: &str) -> Result<()> {
     match (is_qualified_name(key).first(), is_valid_label_value(value).first()) {
         (Some(problem), _) => bail!("invalid key {key:?}: {problem}"),
         (_, Some(problem)) => bail!("invalid value {value:?}: {problem}"),
@@ -57,44 +57,88 @@ fn check_pair(key: &str, value: &str) -> Result<()> {
 
 fn parse_label(text: &str) -> Result<(String, String)> {
     let (key, value) = text.trim().split_once('=').context("must be of the form KEY=VALUE")?;
-    check_pair(key, value)?;
-    let domain = format!(".{}", key.split_once('/').map_or("", |(domain, _)| domain));
-    let within = |parents: [&str; 2]| parents.iter().any(|parent| domain.ends_with(parent));
-    if within([".kubernetes.io", ".k8s.io"])
-        && !within([".node.kubernetes.io", ".kubelet.kubernetes.io"])
-        && !KUBELET_LABELS.contains(&key)
-    {
+    validate_key_and_value(key, value)?;
+    if is_restricted_label(key) {
         bail!("a node may not give itself the label {key}; use `kubectl label node`");
     }
     Ok((key.to_owned(), value.to_owned()))
 }
 
+/// Upstream's NodeRestriction (`getForbiddenLabels`) refuses a Node whose kubelet sets such a label.
+fn is_restricted_label(key: &str) -> bool {
+    let Some((domain, _)) = key.split_once('/') else { return false };
+    let domain = format!(".{domain}");
+
+    let is_reserved = domain.ends_with(".kubernetes.io") || domain.ends_with(".k8s.io");
+    let is_for_kubelets = domain.ends_with(".node.kubernetes.io")
+        || domain.ends_with(".kubelet.kubernetes.io")
+        || KUBELET_LABELS.contains(&key);
+    is_reserved && !is_for_kubelets
+}
+
 fn parse_taint(text: &str) -> Result<Taint> {
     let (pair, effect) = text.trim().rsplit_once(':').context("must be of the form KEY=VALUE:EFFECT")?;
     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-    check_pair(key, value)?;
+    validate_key_and_value(key, value)?;
     if !["NoSchedule", "PreferNoSchedule", "NoExecute"].contains(&effect) {
         bail!("the effect must be NoSchedule, PreferNoSchedule or NoExecute");
     }
-    let value = (!value.is_empty()).then(|| value.to_owned());
+
+    let value = if value.is_empty() { None } else { Some(value.to_owned()) };
     Ok(Taint { key: key.to_owned(), value, effect: effect.to_owned(), time_added: None })
 }
 
 fn taint_text(taint: &Taint) -> String {
-    let value = taint.value.iter().filter(|value| !value.is_empty()).map(|value| format!("={value}"));
-    format!("{}{}:{}", taint.key, value.collect::<String>(), taint.effect)
+    let Taint { key, effect, .. } = taint;
+    match taint.value.as_deref() {
+        None | Some("") => format!("{key}:{effect}"),
+        Some(value) => format!("{key}={value}:{effect}"),
+    }
+}
+
+fn has_same_key_and_effect(one: &Taint, other: &Taint) -> bool {
+    one.key == other.key && one.effect == other.effect
 }
 
 /// Adds a taint. It replaces one of the same key and effect, which the API would refuse as a duplicate.
 fn upsert_taint(taints: &mut Vec<Taint>, new: &Taint) {
     if !taints.iter().any(|old| taint_text(old) == taint_text(new)) {
-        taints.retain(|old| (&old.key, &old.effect) != (&new.key, &new.effect));
+        taints.retain(|old| !has_same_key_and_effect(old, new));
         taints.push(new.clone());
     }
 }
 
 fn annotation_or_empty<'a>(node: &'a Node, annotation: &str) -> &'a str {
     node.metadata.annotations.as_ref().and_then(|all| all.get(annotation)).map_or("", String::as_str)
+}
+
+fn label_value<'a>(node: &'a Node, key: &str) -> Option<&'a String> {
+    node.metadata.labels.as_ref()?.get(key)
+}
+
+/// An empty value removes the annotation.
+fn patch_annotation(patch: &mut Value, annotation: &str, value: String) {
+    patch["metadata"]["annotations"][annotation] = if value.is_empty() { Value::Null } else { value.into() };
+}
+
+fn advise_tainting(node: &str, taints: &[String]) {
+    let mut command = ShellCommand::new("kubectl taint node").operand(node).flag("--overwrite");
+    for taint in taints {
+        command = command.operand(taint);
+    }
+    tracing::warn!(
+        "--node-taint changed, but a registered node may not change its own taints; run: {command}"
+    );
+}
+
+async fn patch_node(api: &Api<Node>, name: &str, node: &Node, mut patch: Value) -> kube::Result<()> {
+    // A merge patch replaces the whole list of taints, so it must not apply to a Node that has changed since.
+    patch["metadata"]["resourceVersion"] = json!(node.metadata.resource_version);
+    match api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await {
+        // The newer Node is on its way through the watch.
+        Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
+        patched => patched.map(drop),
+    }
 }
 
 /// Who updates a Node.
@@ -124,54 +168,69 @@ impl RegistrationFlags {
 
     fn plan_update(&self, node: &Node, writer: Writer) -> Update {
         let mut patch = json!({});
-        let mut advice = None;
-        let or_null = |text: String| Some(text).filter(|text| !text.is_empty());
-        let wanted: Vec<String> =
-            self.node_label.iter().map(|(key, value)| format!("{key}={value}")).collect();
-        let label_value = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
-        if annotation_or_empty(node, APPLIED_LABELS) != wanted.join(",") {
-            for (key, value) in
-                annotation_or_empty(node, APPLIED_LABELS).split(',').filter_map(|text| parse_label(text).ok())
-            {
-                if label_value(&key) == Some(&value) {
-                    patch["metadata"]["labels"][key] = Value::Null;
-                }
-            }
-            for (key, value) in &self.node_label {
-                patch["metadata"]["labels"][key] = json!(value);
-            }
-            patch["metadata"]["annotations"][APPLIED_LABELS] = json!(or_null(wanted.join(",")));
-        }
-        if writer == Writer::Server && label_value(CONTROL_PLANE).is_none() {
+        self.plan_labels(node, &mut patch);
+        if writer == Writer::Server && label_value(node, CONTROL_PLANE).is_none() {
             patch["metadata"]["labels"][CONTROL_PLANE] = json!("true");
         }
-        let wanted: Vec<String> = self.node_taint.iter().map(taint_text).collect();
-        if annotation_or_empty(node, APPLIED_TAINTS) != wanted.join(",") {
-            let current = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
-            let is_dropped = |taint: &Taint| {
-                let text = taint_text(taint);
-                !wanted.contains(&text)
-                    && annotation_or_empty(node, APPLIED_TAINTS).split(',').any(|old| old == text)
-            };
-            let mut taints: Vec<Taint> = current.iter().filter(|taint| !is_dropped(taint)).cloned().collect();
-            for taint in &self.node_taint {
-                upsert_taint(&mut taints, taint);
-            }
-            if taints != current && writer == Writer::Agent {
-                let is_gone = |old: &&Taint| {
-                    !taints.iter().any(|new| (&old.key, &old.effect) == (&new.key, &new.effect))
-                };
-                let removals =
-                    current.iter().filter(is_gone).map(|old| format!("{}:{}-", old.key, old.effect));
-                advice = Some(wanted.iter().cloned().chain(removals).collect());
-            } else {
-                if taints != current {
-                    patch["spec"]["taints"] = json!(taints);
-                }
-                patch["metadata"]["annotations"][APPLIED_TAINTS] = json!(or_null(wanted.join(",")));
+        let advice = self.plan_taints(node, writer, &mut patch);
+
+        Update { patch: if patch == json!({}) { None } else { Some(patch) }, advice }
+    }
+
+    fn plan_labels(&self, node: &Node, patch: &mut Value) {
+        let applied = annotation_or_empty(node, APPLIED_LABELS);
+        let wanted: Vec<String> =
+            self.node_label.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        if applied == wanted.join(",") {
+            return;
+        }
+
+        // A label that someone else has changed since is theirs, and stays.
+        for (key, value) in applied.split(',').filter_map(|text| parse_label(text).ok()) {
+            if label_value(node, &key) == Some(&value) {
+                patch["metadata"]["labels"][key] = Value::Null;
             }
         }
-        Update { patch: Some(patch).filter(|patch| *patch != json!({})), advice }
+
+        for (key, value) in &self.node_label {
+            patch["metadata"]["labels"][key] = json!(value);
+        }
+        patch_annotation(patch, APPLIED_LABELS, wanted.join(","));
+    }
+
+    /// Returns the arguments for `kubectl taint` if the writer may not make the change itself.
+    fn plan_taints(&self, node: &Node, writer: Writer, patch: &mut Value) -> Option<Vec<String>> {
+        let applied = annotation_or_empty(node, APPLIED_TAINTS);
+        let wanted: Vec<String> = self.node_taint.iter().map(taint_text).collect();
+        if applied == wanted.join(",") {
+            return None;
+        }
+
+        let current = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+        let mut taints = current.to_vec();
+        taints.retain(|taint| {
+            let text = taint_text(taint);
+            wanted.contains(&text) || !applied.split(',').any(|old| old == text)
+        });
+        for taint in &self.node_taint {
+            upsert_taint(&mut taints, taint);
+        }
+
+        if taints != current && writer == Writer::Agent {
+            let mut arguments = wanted;
+            for old in current {
+                if !taints.iter().any(|new| has_same_key_and_effect(old, new)) {
+                    arguments.push(format!("{}:{}-", old.key, old.effect));
+                }
+            }
+            return Some(arguments);
+        }
+
+        if taints != current {
+            patch["spec"]["taints"] = json!(taints);
+        }
+        patch_annotation(patch, APPLIED_TAINTS, wanted.join(","));
+        None
     }
 
     /// Keeps the Node in line with the flags, until shutdown.
@@ -181,6 +240,7 @@ impl RegistrationFlags {
         let own_node = Informer::start(&context.tasks, context.shutdown.clone(), api.clone(), selection);
         let (sender, mut changed) = watch::channel(());
         own_node.on_change(move |_: Change<'_, Node>| sender.send_replace(()));
+
         let follow = async {
             let mut backoff = RETRY;
             let mut advised = false;
@@ -192,31 +252,23 @@ impl RegistrationFlags {
                     && !advised
                 {
                     advised = true;
-                    let command = ShellCommand::new("kubectl taint node").operand(&name).flag("--overwrite");
-                    let command = taints.iter().fold(command, |command, taint| command.operand(taint));
-                    tracing::warn!(
-                        "--node-taint changed, but a registered node may not change its own taints; run: {command}"
-                    );
+                    advise_tainting(&name, &taints);
                 }
-                if let Some((mut patch, node)) = update.patch.zip(node) {
-                    // A merge patch replaces the whole list of taints.
-                    patch["metadata"]["resourceVersion"] = json!(node.metadata.resource_version);
-                    match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                        Ok(_) => {}
-                        // The newer Node is on its way through the watch.
-                        Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => {}
-                        Err(error) => {
-                            tracing::warn!(%error, "failed to update the node's labels and taints; retrying");
-                            backoff.wait().await;
-                            continue;
-                        }
-                    }
+
+                if let (Some(patch), Some(node)) = (update.patch, node)
+                    && let Err(error) = patch_node(&api, &name, &node, patch).await
+                {
+                    tracing::warn!(%error, "failed to update the node's labels and taints; retrying");
+                    backoff.wait().await;
+                    continue;
                 }
+
                 if changed.changed().await.is_err() {
                     return;
                 }
             }
         };
+
         context.shutdown.run_until_cancelled(follow).await;
         Ok(())
     }

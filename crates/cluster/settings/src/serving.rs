@@ -86,7 +86,7 @@ impl ServingFlags {
     /// The kubeconfig that is written without `--write-kubeconfig`. A second server on the machine must not replace it.
     pub fn default_kubeconfig(&self, data_dir: &Path) -> Option<PathBuf> {
         let is_default = data_dir == Path::new("/var/lib/skiff");
-        (is_default && self.write_kubeconfig_mode.is_some()).then(|| SHARED_KUBECONFIG.into())
+        if is_default && self.write_kubeconfig_mode.is_some() { Some(SHARED_KUBECONFIG.into()) } else { None }
     }
 
     /// The URL for clients on this machine.
@@ -97,9 +97,8 @@ impl ServingFlags {
 
     /// The endpoint of the `kubernetes` Service. `node` is the node's address in that Service's family.
     pub fn advertise_address(&self, node: IpAddr) -> IpAddr {
-        self.advertise_address
-            .or(self.only_address().filter(|address| !address.is_loopback()))
-            .unwrap_or(node)
+        let bound = self.only_address().filter(|address| !address.is_loopback());
+        self.advertise_address.or(bound).unwrap_or(node)
     }
 
     /// Whether only this machine's own processes can connect, so that pods cannot.
@@ -109,10 +108,15 @@ impl ServingFlags {
 
     /// The names and addresses that these flags add to the API server's certificate.
     pub fn certificate_names(&self, external_ips: &[IpAddr]) -> Vec<String> {
-        let addresses =
-            self.only_address().into_iter().chain(self.advertise_address).chain(external_ips.iter().copied());
-        let addresses = addresses.chain(self.control_plane_vip.map(IpAddr::V4));
-        addresses.map(|address| address.to_string()).chain(self.tls_san.iter().cloned()).collect()
+        let mut addresses = Vec::new();
+        addresses.extend(self.only_address());
+        addresses.extend(self.advertise_address);
+        addresses.extend_from_slice(external_ips);
+        addresses.extend(self.control_plane_vip.map(IpAddr::V4));
+
+        let mut names: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+        names.extend_from_slice(&self.tls_san);
+        names
     }
 }
 
@@ -136,6 +140,7 @@ fn parse_subject_name(text: &str) -> Result<String> {
     if let Ok(address) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
         return Ok(address.to_string());
     }
+
     let name = text.trim_end_matches('.').to_ascii_lowercase();
     if !is_dns1123_subdomain(name.strip_prefix("*.").unwrap_or(&name)).is_empty() {
         bail!("must be an IP address or a host name, without a scheme or port");
@@ -144,9 +149,10 @@ fn parse_subject_name(text: &str) -> Result<String> {
 }
 
 fn parse_file_mode(text: &str) -> Result<u32> {
-    let mode =
-        u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok().filter(|mode| *mode <= 0o777);
-    mode.context("must be an octal mode such as 0644")
+    match u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8) {
+        Ok(mode) if mode <= 0o777 => Ok(mode),
+        _ => bail!("must be an octal mode such as 0644"),
+    }
 }
 
 /// Reads the file itself, because a static program cannot load the plugins for other group databases.
@@ -154,14 +160,19 @@ fn group_id(text: &str) -> Result<u32> {
     if let Ok(id) = text.parse() {
         return Ok(id);
     }
+
     let groups = offload::fs::read_to_string("/etc/group")
         .map_err(|error| anyhow!("cannot read /etc/group: {error}"))?;
-    let id = groups.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        fields.next().filter(|name| *name == text)?;
-        fields.nth(1)?.parse().ok()
-    });
-    id.ok_or_else(|| anyhow!("/etc/group has no group {text:?}; create it, or give its number"))
+    for line in groups.lines() {
+        let fields: Vec<&str> = line.split(':').collect();
+        if let [name, _password, id, ..] = fields[..]
+            && name == text
+            && let Ok(id) = id.parse()
+        {
+            return Ok(id);
+        }
+    }
+    bail!("/etc/group has no group {text:?}; create it, or give its number")
 }
 
 #[cfg(test)]

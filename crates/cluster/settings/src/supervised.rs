@@ -59,34 +59,14 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
     for value in derived {
         hash.add(value);
     }
-    let mut previous = OsStr::new("");
-    for argument in arguments {
-        hash.add(argument);
-        let text = argument.to_string_lossy();
-        let (key, path) =
-            text.split_once("=/").map_or(("", text.to_string()), |(key, path)| (key, format!("/{path}")));
-        let is_storage = key == STORAGE_FLAG || previous == STORAGE_FLAG;
-        previous = argument;
-        if path.starts_with('/') && !is_storage {
-            let is_config = CONFIG_DIRECTORY_KEYS.iter().any(|known| key.ends_with(known));
-            hash.add_files(Path::new(&path), if is_config { MAX_DEPTH } else { 0 });
-        }
-    }
+    hash.add_arguments(arguments);
+
     for path in IMPLICIT_FILES {
         hash.add_files(Path::new(path), MAX_DEPTH);
     }
     hash.add_files(&data_dir.join("agent/etc"), MAX_DEPTH + 1);
-    let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
-    variables.stable_sort();
-    for (name, value) in variables {
-        if name
-            .to_str()
-            .is_some_and(|name| name == "PATH" || (is_setting(name) && !SERVER_VARIABLES.contains(&name)))
-        {
-            hash.add(name);
-            hash.add(value);
-        }
-    }
+    hash.add_environment();
+
     hash.0.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -98,6 +78,39 @@ impl Fingerprint {
         self.0.update(value.as_ref().as_bytes());
     }
 
+    /// Adds the arguments, and the files that they name.
+    fn add_arguments(&mut self, arguments: &[OsString]) {
+        let mut previous = OsStr::new("");
+        for argument in arguments {
+            self.add(argument);
+
+            let text = argument.to_string_lossy();
+            let (key, value) = match text.find("=/") {
+                Some(equals) => (&text[..equals], &text[equals + 1..]),
+                None => ("", &*text),
+            };
+            let is_storage = key == STORAGE_FLAG || previous == STORAGE_FLAG;
+            if value.starts_with('/') && !is_storage {
+                let is_config = CONFIG_DIRECTORY_KEYS.iter().any(|known| key.ends_with(known));
+                self.add_files(Path::new(value), if is_config { MAX_DEPTH } else { 0 });
+            }
+            previous = argument;
+        }
+    }
+
+    fn add_environment(&mut self) {
+        let mut variables: Vec<(OsString, OsString)> = std::env::vars_os().collect();
+        variables.stable_sort();
+
+        for (name, value) in variables {
+            let Some(text) = name.to_str() else { continue };
+            if text == "PATH" || (is_setting(text) && !SERVER_VARIABLES.contains(&text)) {
+                self.add(name);
+                self.add(value);
+            }
+        }
+    }
+
     /// Adds a regular file and returns its contents. An unreadable one counts as missing; the agent reports it.
     fn add_file(&mut self, path: &Path) -> Option<Vec<u8>> {
         if !path.is_regular_file()
@@ -105,8 +118,10 @@ impl Fingerprint {
         {
             return None;
         }
+
         let mut bytes = Vec::new();
         offload::fs::File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+
         self.add(path);
         self.add(OsStr::from_bytes(&bytes));
         Some(bytes)
@@ -115,24 +130,37 @@ impl Fingerprint {
     /// Adds a directory's files, or a file and those that it names, such as the CA in `registries.yaml`.
     fn add_files(&mut self, path: &Path, depth: usize) {
         if let Some(bytes) = self.add_file(path) {
-            let text = str::from_utf8(&bytes).unwrap_or_default();
-            let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
-            let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', '=', '[', ']', '}']));
-            for named in words.filter(|word| word.starts_with('/')).take(MAX_ENTRIES) {
-                self.add_file(Path::new(named));
-            }
+            self.add_named_files(str::from_utf8(&bytes).unwrap_or_default());
         } else if depth > 0 {
-            let entries = offload::fs::read_dir(path).into_iter().flatten().flatten().take(MAX_ENTRIES);
-            let entries = entries.filter(|entry| !entry.file_name().as_bytes().starts_with(b"config.yaml"));
-            let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-            paths.stable_sort();
-            // A kubeconfig is what the server writes here, and renews.
-            paths.retain(|path| !is_kubeconfig(path));
-            for path in &paths {
-                self.add_files(path, depth - 1);
+            for entry in list_config_files(path) {
+                self.add_files(&entry, depth - 1);
             }
         }
     }
+
+    /// Adds the files whose absolute paths appear in a configuration file.
+    fn add_named_files(&mut self, text: &str) {
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let words = lines.flat_map(|line| line.split([' ', '\t', '"', '\'', ',', '=', '[', ']', '}']));
+        for named in words.filter(|word| word.starts_with('/')).take(MAX_ENTRIES) {
+            self.add_file(Path::new(named));
+        }
+    }
+}
+
+/// The sorted entries of a directory, without `config.yaml` and the kubeconfigs that the server writes and renews.
+fn list_config_files(directory: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = offload::fs::read_dir(directory) else { return Vec::new() };
+
+    let mut paths = Vec::new();
+    for entry in entries.flatten().take(MAX_ENTRIES) {
+        let path = entry.path();
+        if !entry.file_name().as_bytes().starts_with(b"config.yaml") && !is_kubeconfig(&path) {
+            paths.push(path);
+        }
+    }
+    paths.stable_sort();
+    paths
 }
 
 fn is_kubeconfig(path: &Path) -> bool {

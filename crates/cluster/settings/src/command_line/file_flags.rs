@@ -47,28 +47,26 @@ pub(super) fn merge(
             problems.push("too many problems; the remaining settings were not checked".to_owned());
             break;
         }
+
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
         let location = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
-        let known = find_flag(command, key).and_then(|flag| Some((flag, flag.get_long()?)));
-        let Some((flag, name)) = known.filter(|(_, name)| !["config", "help", "version"].contains(name))
-        else {
+        let Some((flag, name)) = find_configurable_flag(command, key) else {
             if !skip(key, setting, location(setting.line)) {
-                problems.push(format!(
-                    "{}: {}",
-                    location(setting.line),
-                    unknown_setting_message(&mut parser, key)
-                ));
+                let message = unknown_setting_message(&mut parser, key);
+                problems.push(format!("{}: {message}", location(setting.line)));
             }
             continue;
         };
+
         let values = merged.entry(name.to_owned()).or_default();
         if !setting.key.ends_with('+') {
             values.clear();
         }
-        if let Some(problem) = too_many(flag, values.len(), setting) {
+        if let Some(problem) = describe_excess_values(flag, values.len(), setting) {
             problems.push(format!("{}: {problem}", location(setting.line)));
             continue;
         }
+
         // As in k3s, an empty string leaves a flag unset.
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
             match validate(&mut parser, flag, name, value) {
@@ -80,12 +78,24 @@ pub(super) fn merge(
     merged
 }
 
-fn too_many(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
+/// The flag that a key of a file sets, and its long name.
+fn find_configurable_flag<'a>(command: &'a Command, key: &str) -> Option<(&'a Arg, &'a str)> {
+    let flag = find_flag(command, key)?;
+    match flag.get_long()? {
+        "config" | "help" | "version" => None,
+        name => Some((flag, name)),
+    }
+}
+
+fn describe_excess_values(flag: &Arg, earlier: usize, setting: &Setting) -> Option<String> {
     let count = earlier + setting.values.len();
     if count > 1 && !matches!(flag.get_action(), ArgAction::Append) && flag.get_value_delimiter().is_none() {
         return Some("takes a single value".to_owned());
     }
-    (count > MAX_VALUES).then(|| format!("takes at most {MAX_VALUES} values"))
+    if count > MAX_VALUES {
+        return Some(format!("takes at most {MAX_VALUES} values"));
+    }
+    None
 }
 
 fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
@@ -93,11 +103,13 @@ fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
     if spelled != key && super::k3s::find(&spelled).is_some() {
         return format!("unknown setting; did you mean {spelled}?");
     }
+
     let similar = match parser.try_get_matches_from_mut([format!("--{spelled}")]) {
         Err(error) if error.kind() == ErrorKind::UnknownArgument => {
             error.get(ContextKind::SuggestedArg).map(ToString::to_string)
         }
-        _ => (spelled != key).then_some(spelled),
+        _ if spelled != key => Some(spelled),
+        _ => None,
     };
     match similar {
         Some(name) => format!("unknown setting; did you mean {}?", name.trim_start_matches('-')),
@@ -110,6 +122,7 @@ pub(super) fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &Set
     if !flag.get_action().takes_values() {
         return value.boolean.map(|value| value.to_string()).context("must be true or false");
     }
+
     let choices = flag.get_possible_values();
     let text = match value.boolean {
         Some(boolean) if choices.iter().any(|choice| choice.get_name() == "true") => boolean.to_string(),
@@ -119,9 +132,11 @@ pub(super) fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &Set
     if text.contains('\0') {
         bail!("must not contain a NUL character");
     }
+
     let Err(error) = parser.try_get_matches_from_mut([format!("--{name}={text}")]) else { return Ok(text) };
     let invalid_flag = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let is_ours = invalid_flag.split([' ', '=', '[']).next() == Some(format!("--{name}").as_str());
+
     match (error.kind(), error.source()) {
         (ErrorKind::ValueValidation, Some(cause)) if is_ours => {
             let cause = cause.to_string();
@@ -139,19 +154,18 @@ pub(super) fn validate(parser: &mut Command, flag: &Arg, name: &str, value: &Set
     }
 }
 
-/// The arguments for a flag with these values.
-pub(super) fn arguments(flag: &Arg, name: &str, values: &[String]) -> Vec<(String, Option<String>)> {
-    let with = |value: &String| (name.to_owned(), Some(value.clone()));
+/// The value of each argument that gives a flag these values. The argument for a switch has none.
+pub(super) fn argument_values(flag: &Arg, values: &[FileValue]) -> Vec<Option<String>> {
+    let Some(first) = values.first() else { return Vec::new() };
+    if !flag.get_action().takes_values() {
+        return if first.text == "true" { vec![None] } else { Vec::new() };
+    }
+
+    let texts = values.iter().map(|value| value.text.clone());
     match (flag.get_action(), flag.get_value_delimiter()) {
-        _ if values.is_empty() => Vec::new(),
-        (action, _) if !action.takes_values() => {
-            if values[0] == "true" {
-                vec![(name.to_owned(), None)]
-            } else {
-                Vec::new()
-            }
+        (ArgAction::Set, Some(delimiter)) => {
+            vec![Some(texts.collect::<Vec<_>>().join(&delimiter.to_string()))]
         }
-        (ArgAction::Set, Some(delimiter)) => vec![with(&values.join(&delimiter.to_string()))],
-        _ => values.iter().map(with).collect(),
+        _ => texts.map(Some).collect(),
     }
 }

@@ -31,29 +31,28 @@ pub(super) struct K3sFlag {
 /// All flags of the table.
 pub(super) fn flags() -> impl Iterator<Item = K3sFlag> {
     let rows = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
-    rows.flat_map(|row| {
-        let (head, text) = row.split_once(" | ").expect("each row has a text");
-        let mut words = head.split(' ');
-        let class = match words.next() {
-            Some("honoured") => Class::Honoured,
-            Some("already") => Class::Already,
-            Some("warned") => Class::Warned,
-            _ => Class::Refused,
+    rows.flat_map(parse_row)
+}
+
+/// Parses `CLASS ROLE FLAG… | TEXT`. Each flag is a name, then `?` for a switch, then optionally `=` and Skiff's own behaviour.
+fn parse_row(row: &'static str) -> impl Iterator<Item = K3sFlag> {
+    let (head, text) = row.split_once(" | ").expect("each row has a text");
+    let mut words = head.split(' ');
+    let class = match words.next() {
+        Some("honoured") => Class::Honoured,
+        Some("already") => Class::Already,
+        Some("warned") => Class::Warned,
+        _ => Class::Refused,
+    };
+    let is_server_only = words.next() == Some("server");
+
+    words.map(move |word| {
+        let (name, own_behaviour) = match word.split_once('=') {
+            Some((name, value)) => (name, Some(value)),
+            None => (word, None),
         };
-        let is_server_only = words.next() == Some("server");
-        words.map(move |word| {
-            let (name, own_behaviour) =
-                word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-            let is_switch = name.ends_with('?');
-            K3sFlag {
-                name: name.trim_end_matches('?'),
-                is_switch,
-                is_server_only,
-                class,
-                own_behaviour,
-                text,
-            }
-        })
+        let is_switch = name.ends_with('?');
+        K3sFlag { name: name.trim_end_matches('?'), is_switch, is_server_only, class, own_behaviour, text }
     })
 }
 
@@ -100,6 +99,7 @@ impl K3sSettings {
             location,
             is_typed: true,
         });
+
         if flag.is_switch {
             given.values.clear();
         }
@@ -110,12 +110,18 @@ impl K3sSettings {
         if self.0.get(flag.name).is_some_and(|given| given.is_typed) {
             return;
         }
-        let earlier = self.0.remove(flag.name).filter(|_| setting.key.ends_with('+'));
-        let mut values = earlier.map(|given| given.values).unwrap_or_default();
+
+        let mut values = match self.0.remove(flag.name) {
+            Some(earlier) if setting.key.ends_with('+') => earlier.values,
+            _ => Vec::new(),
+        };
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
-            let switch = value.boolean.filter(|_| flag.is_switch);
-            values.push(switch.map_or_else(|| value.text.clone(), |switch| switch.to_string()));
+            values.push(match value.boolean {
+                Some(switch) if flag.is_switch => switch.to_string(),
+                _ => value.text.clone(),
+            });
         }
+
         self.0.insert(flag.name, GivenFlag { flag, values, location, is_typed: false });
     }
 
@@ -123,16 +129,21 @@ impl K3sSettings {
         let mut evaluation = Evaluation::default();
         for GivenFlag { flag, mut values, location, .. } in self.0.into_values() {
             if flag.is_switch && !values.is_empty() {
-                let Some(switch) = parse_switch(&values[0]).filter(|_| values.len() == 1) else {
+                if let [only] = values.as_slice()
+                    && let Some(switch) = parse_switch(only)
+                {
+                    values = vec![switch.to_string()];
+                } else {
                     evaluation.problems.push(format!("{location}: must be true or false"));
                     continue;
-                };
-                values = vec![switch.to_string()];
+                }
             }
+
             values.retain(|value| !value.is_empty() && Some(value.as_str()) != flag.own_behaviour);
             if values.is_empty() {
                 continue;
             }
+
             match flag.class {
                 Class::Already => {}
                 Class::Warned => {
@@ -143,9 +154,9 @@ impl K3sSettings {
                 }
                 Class::Honoured => {
                     let (name, template) = flag.text.split_once('=').expect("the row has NAME=VALUE");
-                    let translated =
-                        values.iter().map(|value| (name.to_owned(), template.replace("{}", value)));
-                    evaluation.flags.extend(translated);
+                    for value in &values {
+                        evaluation.flags.push((name.to_owned(), template.replace("{}", value)));
+                    }
                 }
             }
         }

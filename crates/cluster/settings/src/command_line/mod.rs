@@ -56,20 +56,21 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// That of this process.
+    /// The origin of this process's command line.
     pub fn of_this_process() -> Self {
         // Without a working directory, relative paths stay as they are and fail where they are used.
         let directory = std::env::current_dir().unwrap_or_default();
         Self { environment: std::env::vars_os().collect_btree(), directory, root: "/".into() }
     }
 
-    /// That of a running process.
+    /// The origin of a running process's command line.
     pub fn of_process(pid: i32) -> std::io::Result<Self> {
         let variables = offload::fs::read(format!("/proc/{pid}/environ"))?;
         let environment = variables.split(|byte| *byte == 0).filter_map(|variable| {
             let (name, value) = split_at_equals(OsStr::from_bytes(variable));
             Some((name.to_owned(), value?.to_owned()))
         });
+
         let directory = offload::fs::read_link(format!("/proc/{pid}/cwd"))?;
         Ok(Self { environment: environment.collect_btree(), directory, root: "/".into() })
     }
@@ -126,6 +127,7 @@ impl CommandLine {
         if !is_node && !COMPANIONS.iter().chain(&STANDALONE).any(|known| *known == name) {
             return Ok(line);
         }
+
         command = command.args(program.get_arguments().filter(|flag| flag.is_global_set()).cloned());
         command.build();
         line.flags_start = start;
@@ -133,6 +135,7 @@ impl CommandLine {
         if given.contains_key("help") || STANDALONE.contains(&name.as_str()) {
             return Ok(line);
         }
+
         line.add_environment(&command, origin, &mut given);
         if is_node {
             let mut k3s = line.take_typed_k3s_flags(&command);
@@ -148,6 +151,7 @@ impl CommandLine {
         } else if !given.contains_key("root") {
             line.add_companion_settings(&command, &given, origin)?;
         }
+
         Ok(Self { given, ..line })
     }
 
@@ -165,6 +169,7 @@ impl CommandLine {
         let Some((_, values)) = self.file_values.iter().find(|(name, _)| is_about(name.as_str())) else {
             return error;
         };
+
         let is_named =
             |text: &str| message.contains(text.trim_start_matches('-').split('=').next().unwrap_or(text));
         match values.iter().find(|value| is_named(&value.text)).or(values.first()) {
@@ -176,9 +181,12 @@ impl CommandLine {
     /// The whole command line.
     pub fn words(&self) -> Vec<OsString> {
         let (command, flags) = self.typed.split_at(self.flags_start);
-        let own_flags = (self.flags_start..).zip(flags).filter(|(index, _)| !self.k3s_words.contains(index));
         let mut words = [command, &self.from_k3s, &self.from_files, &self.from_environment].concat();
-        words.extend(own_flags.map(|(_, word)| word.clone()));
+        for (index, word) in (self.flags_start..).zip(flags) {
+            if !self.k3s_words.contains(&index) {
+                words.push(word.clone());
+            }
+        }
         words
     }
 
@@ -188,6 +196,7 @@ impl CommandLine {
         if !ROLES.contains(&command.get_name()) {
             return settings;
         }
+
         let typed = self.typed.clone();
         let mut words = typed.iter().enumerate().skip(self.flags_start).take_while(|(_, word)| *word != "--");
         while let Some((index, word)) = words.next() {
@@ -195,28 +204,28 @@ impl CommandLine {
             let inline = inline.map(|value| value.to_string_lossy().into_owned());
             if let Some((flag, value_start)) = flag_of(command, word) {
                 if !flag.get_action().takes_values() {
-                    match inline.as_deref().and_then(k3s::parse_switch) {
-                        Some(true) => self.typed[index] = name.to_owned(),
-                        // Without the word, the parser would take the switch from its variable.
-                        Some(false) if flag.get_env().is_none_or(|name| std::env::var_os(name).is_none()) => {
-                            self.k3s_words.insert(index);
-                        }
-                        _ => {}
-                    }
+                    self.rewrite_switch(index, flag, name, inline.as_deref());
                 } else if value_start.is_none() && !flag.is_require_equals_set() {
                     words.next();
                 }
                 continue;
             }
-            let name = name.to_str().and_then(|name| name.strip_prefix('-'));
-            let Some(flag) = name.and_then(|name| k3s::find(name.trim_start_matches('-'))) else { continue };
+
+            let Some(flag) = k3s_flag_of(name) else { continue };
             self.k3s_words.insert(index);
-            let value = inline.or_else(|| flag.is_switch.then(|| "true".to_owned())).or_else(|| {
-                let (index, value) =
-                    words.next().filter(|(_, value)| !value.as_bytes().starts_with(b"--"))?;
-                self.k3s_words.insert(index);
-                Some(value.to_string_lossy().into_owned())
-            });
+            let value = if inline.is_some() {
+                inline
+            } else if flag.is_switch {
+                Some("true".to_owned())
+            } else if let Some((next_index, next)) = words.next()
+                && !next.as_bytes().starts_with(b"--")
+            {
+                self.k3s_words.insert(next_index);
+                Some(next.to_string_lossy().into_owned())
+            } else {
+                None
+            };
+
             match value {
                 _ if flag.is_server_only && command.get_name() != "server" => {
                     self.problems.push(format!("--{}: only a server has this flag", flag.name));
@@ -226,6 +235,18 @@ impl CommandLine {
             }
         }
         settings
+    }
+
+    /// Turns the typed word `--NAME=true` into `--NAME`, and hides `--NAME=false` from the parser.
+    fn rewrite_switch(&mut self, index: usize, flag: &Arg, name: &OsStr, value: Option<&str>) {
+        match value.and_then(k3s::parse_switch) {
+            Some(true) => self.typed[index] = name.to_owned(),
+            // Without the word, the parser would take the switch from its variable.
+            Some(false) if flag.get_env().is_none_or(|variable| std::env::var_os(variable).is_none()) => {
+                self.k3s_words.insert(index);
+            }
+            _ => {}
+        }
     }
 
     fn add_k3s_flags(
@@ -238,11 +259,13 @@ impl CommandLine {
         let evaluation = settings.evaluate();
         self.warnings.extend(evaluation.warnings);
         self.problems.extend(evaluation.problems);
+
         for (name, value) in evaluation.flags {
             let Some(flag) = file_flags::find_flag(command, &name) else {
                 self.problems.push(format!("`skiff {}` has no flag --{name}", command.get_name()));
                 continue;
             };
+
             // A list gets the value in addition, so that no other entry turns a protection off.
             let is_set = given.contains_key(&name) || self.file_values.contains_key(&name);
             if !is_set || matches!(flag.get_action(), clap::ArgAction::Append) {
@@ -284,10 +307,12 @@ impl CommandLine {
         given: &mut BTreeMap<String, OsString>,
     ) {
         for flag in command.get_arguments() {
-            let Some((name, variable)) = flag.get_long().zip(flag.get_env()) else { continue };
-            let Some(value) = origin.variable(variable).filter(|_| !given.contains_key(name)) else {
+            let (Some(name), Some(variable)) = (flag.get_long(), flag.get_env()) else { continue };
+            let Some(value) = origin.variable(variable) else { continue };
+            if given.contains_key(name) {
                 continue;
-            };
+            }
+
             let value = paths::absolute(flag, value, &origin.directory);
             // The parser reads switches and global flags from the environment itself.
             if flag.get_action().takes_values() && !flag.is_global_set() {
@@ -321,28 +346,25 @@ impl CommandLine {
                 }
                 return true;
             }
-            let mut roles = ROLES.into_iter().filter(|role| *role != command.get_name());
-            let has_key = |role: &&str| {
-                program.find_subcommand(role).is_some_and(|other| file_flags::find_flag(other, key).is_some())
-            };
-            let Some(role) = roles.find(has_key).filter(|_| key != "config") else { return false };
+
+            let Some(role) = other_role_with_key(program, command, key) else { return false };
             if ROLES.contains(&command.get_name()) {
                 self.warnings.push(format!("{location}: skipped, since only `skiff {role}` has this flag"));
             }
             true
         });
+
         let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find_flag(command, name)).collect();
         for (name, values) in &merged {
             let Some(flag) = file_flags::find_flag(command, name) else { continue };
-            let excludes = |one: &Arg, other: &Arg| command.get_arg_conflicts_with(one).contains(&other);
-            if typed.iter().any(|other| *other == flag || excludes(flag, other) || excludes(other, flag)) {
+            if typed.iter().any(|other| *other == flag || are_exclusive(command, flag, other)) {
                 continue;
             }
+
             self.file_values.insert(name.clone(), values.clone());
-            let values: Vec<String> = values.iter().map(|value| value.text.clone()).collect();
-            for (name, value) in file_flags::arguments(flag, name, &values) {
+            for value in file_flags::argument_values(flag, values) {
                 let value = value.map(|value| paths::absolute(flag, value.as_ref(), &origin.directory));
-                self.from_files.push(format_argument(&name, value.as_deref()));
+                self.from_files.push(format_argument(name, value.as_deref()));
             }
         }
     }
@@ -360,15 +382,18 @@ impl CommandLine {
                 return Ok(());
             }
         }
+
         let named = origin.variable(config_file::VARIABLE);
         let files = match read_files(named, origin) {
             Err(error) if named.is_none() && config_file::is_forbidden(&error) => return Ok(()),
             files => files?,
         };
+
         for key in COMPANION_KEYS.into_iter().filter(|key| !given.contains_key(*key)) {
             let last = files.iter().flat_map(|file| &file.settings).rfind(|setting| setting.key == key);
-            let values: Vec<&str> =
-                last.iter().flat_map(|last| &last.values).map(|one| one.text.as_str()).collect();
+            let Some(setting) = last else { continue };
+
+            let values: Vec<&str> = setting.values.iter().map(|value| value.text.as_str()).collect();
             let value = values.join(",");
             if !value.is_empty() && file_flags::find_flag(command, key).is_some() {
                 self.from_files.push(format_argument(key, Some(value.as_ref())));
@@ -376,6 +401,33 @@ impl CommandLine {
         }
         Ok(())
     }
+}
+
+fn other_role_with_key(program: &Command, command: &Command, key: &str) -> Option<&'static str> {
+    if key == "config" {
+        return None;
+    }
+
+    for role in ROLES {
+        if role != command.get_name()
+            && let Some(other) = program.find_subcommand(role)
+            && file_flags::find_flag(other, key).is_some()
+        {
+            return Some(role);
+        }
+    }
+    None
+}
+
+fn are_exclusive(command: &Command, one: &Arg, other: &Arg) -> bool {
+    command.get_arg_conflicts_with(one).contains(&other)
+        || command.get_arg_conflicts_with(other).contains(&one)
+}
+
+/// k3s accepts a long name after one dash too.
+fn k3s_flag_of(word: &OsStr) -> Option<k3s::K3sFlag> {
+    let name = word.to_str()?.strip_prefix('-')?;
+    k3s::find(name.trim_start_matches('-'))
 }
 
 fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>> {
@@ -398,14 +450,19 @@ fn find_subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Comm
 fn flag_of<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, Option<usize>)> {
     let (name, value) = split_at_equals(word);
     if let Some(long) = name.as_bytes().strip_prefix(b"--") {
-        return Some((
-            file_flags::find_flag(command, str::from_utf8(long).ok()?)?,
-            value.map(|_| name.len() + 1),
-        ));
+        let flag = file_flags::find_flag(command, str::from_utf8(long).ok()?)?;
+        let value_start = if value.is_some() { Some(name.len() + 1) } else { None };
+        return Some((flag, value_start));
     }
+
     let [b'-', letter, rest @ ..] = word.as_bytes() else { return None };
     let flag = command.get_arguments().find(|flag| flag.get_short() == Some(char::from(*letter)))?;
-    Some((flag, rest.first().map(|next| if *next == b'=' { 3 } else { 2 })))
+    let value_start = match rest {
+        [] => None,
+        [b'=', ..] => Some("-x=".len()),
+        _ => Some("-x".len()),
+    };
+    Some((flag, value_start))
 }
 
 fn split_at_equals(word: &OsStr) -> (&OsStr, Option<&OsStr>) {

@@ -19,9 +19,11 @@ pub(super) fn absolute(flag: &Arg, value: &OsStr, base: &Path) -> OsString {
             _ => value.to_owned(),
         };
     }
+
     if flag.get_value_parser().type_id() != ValueParser::path_buf().type_id() {
         return value.to_owned();
     }
+
     match flag.get_value_delimiter().zip(value.to_str()) {
         Some((delimiter, list)) => {
             let paths: Vec<OsString> =
@@ -41,6 +43,7 @@ fn resolve(path: &OsStr, base: &Path) -> OsString {
     {
         return path.to_owned();
     }
+
     let mut resolved = base.to_owned();
     let mut parts = Path::new(path).components().peekable();
     // A working directory has no symlinks, so its parent is known.

@@ -71,14 +71,17 @@ impl Range {
     fn parse(text: &str) -> Result<Self, PoolError> {
         let Self { first, last } = Self::parse_whole(text)?;
         // Exclude the network and broadcast addresses, except in a /31 or /32.
-        let inner = u32::from(text.contains('/') && last - first > 1);
-        Ok(Self { first: first + inner, last: last - inner })
+        if text.contains('/') && last - first > 1 {
+            return Ok(Self { first: first + 1, last: last - 1 });
+        }
+        Ok(Self { first, last })
     }
 
     /// Parses a range, including its network and broadcast addresses.
     fn parse_whole(text: &str) -> Result<Self, PoolError> {
         let syntax = || PoolError::Syntax(text.to_owned());
         let address = |text: &str| text.trim().parse::<Ipv4Addr>().map(u32::from).map_err(|_| syntax());
+
         let range = if let Some((first, last)) = text.split_once('-') {
             Self { first: address(first)?, last: address(last)? }
         } else if let Some((base, bits)) = text.split_once('/') {
@@ -87,6 +90,7 @@ impl Range {
         } else {
             Self { first: address(text)?, last: address(text)? }
         };
+
         if range.first <= range.last { Ok(range) } else { Err(syntax()) }
     }
 }
@@ -102,6 +106,7 @@ impl Pools {
     fn new(pools: &[String]) -> Result<Self, PoolError> {
         let mut ranges = pools.iter().map(|text| Range::parse(text)).collect::<Result<Vec<_>, _>>()?;
         ranges.stable_sort_by_key(|range| range.first);
+
         for pair in ranges.windows(2) {
             if pair[1].first <= pair[0].last {
                 return Err(PoolError::Overlap(pair[0].to_string(), pair[1].to_string()));
@@ -123,14 +128,12 @@ impl Pools {
     }
 
     fn allocate(&mut self, service: &ServiceId, requested: Option<&str>) -> ProviderResult<Ipv4Addr> {
-        let current = self.address_of(service);
-        let address = match requested {
-            Some(requested) => self.validate_requested(service, requested)?,
-            None => match current.filter(|address| self.contains(*address)) {
-                Some(address) => address,
-                None => self.find_free()?,
-            },
+        let address = match (requested, self.address_of(service)) {
+            (Some(requested), _) => self.validate_requested(service, requested)?,
+            (None, Some(current)) if self.contains(current) => current,
+            (None, _) => self.find_free()?,
         };
+
         self.held.retain(|held, holder| holder.uid != service.uid || *held == address);
         self.held.insert(address, service.clone());
         Ok(address.into())
@@ -144,6 +147,7 @@ impl Pools {
         if !self.contains(address.into()) {
             return refuse(format!("address {address} is in none of the pools {}", self.describe()));
         }
+
         match self.held.get(&address.into()) {
             Some(holder) if holder.uid != service.uid => {
                 refuse(format!("address {address} is already used by Service {}", holder.key))
@@ -167,6 +171,7 @@ impl Pools {
                 return Ok(next);
             }
         }
+
         Err(ProviderError::Permanent(if self.ranges.is_empty() {
             "there is no address pool for load balancers".to_owned()
         } else {
@@ -205,7 +210,7 @@ impl Provider for BareMetal {
     }
 
     fn instances(&self) -> Option<&dyn Instances> {
-        (!self.addresses_only).then_some(self as &dyn Instances)
+        if self.addresses_only { None } else { Some(self) }
     }
 
     fn load_balancers(&self) -> Option<&dyn LoadBalancers> {
@@ -242,12 +247,18 @@ impl LoadBalancers for BareMetal {
         let mut pools = self.pools();
         // Allocations from an earlier term as leader may be stale.
         pools.held.clear();
+
         for (service, ingresses) in held {
             for ingress in ingresses {
                 let Some(IpAddr::V4(address)) = ingress.ip else { continue };
                 let holder = pools.held.entry(address.into()).or_insert_with(|| service.clone());
                 if holder.uid != service.uid {
-                    tracing::warn!(%address, service = %service.key, holder = %holder.key, "two Services have the same load balancer address");
+                    tracing::warn!(
+                        %address,
+                        service = %service.key,
+                        holder = %holder.key,
+                        "two Services have the same load balancer address"
+                    );
                 }
             }
         }

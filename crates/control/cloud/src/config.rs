@@ -80,6 +80,12 @@ struct ConfigFile {
     aws: Option<AwsConfig>,
 }
 
+impl ConfigFile {
+    fn parse(text: &str) -> Result<Self, ConfigError> {
+        yaml::from_str(text).map_err(|error| ConfigError::Syntax(error.to_string()))
+    }
+}
+
 /// The provider that `--cloud-provider` names, from the text of its `--cloud-config`, which may be empty.
 pub async fn provider(
     name: &str,
@@ -87,13 +93,13 @@ pub async fn provider(
     cluster_name: &str,
     environment: &Environment,
 ) -> Result<Arc<dyn Provider>, ConfigError> {
-    let file = || yaml::from_str::<ConfigFile>(text).map_err(|error| ConfigError::Syntax(error.to_string()));
     match name {
         "bare-metal" => {
-            Ok(Arc::new(BareMetal::new(&file()?.bare_metal.unwrap_or_default()).map_err(ConfigError::Pool)?))
+            let config = ConfigFile::parse(text)?.bare_metal.unwrap_or_default();
+            Ok(Arc::new(BareMetal::new(&config).map_err(ConfigError::Pool)?))
         }
         "aws" => {
-            let config = file()?.aws.unwrap_or_default();
+            let config = ConfigFile::parse(text)?.aws.unwrap_or_default();
             let aws = Aws::new(config, cluster_name, environment).await;
             Ok(Arc::new(aws.map_err(|error| ConfigError::Setting { provider: "aws", error })?))
         }

@@ -59,16 +59,22 @@ pub fn validate_endpoint(
     default: &str,
 ) -> Result<String, SettingError> {
     let text = configured.unwrap_or(default);
-    let is_valid = text.parse::<Uri>().is_ok_and(|uri| {
-        matches!(uri.scheme_str(), Some("http" | "https"))
-            && uri.authority().is_some_and(|host| !host.host().is_empty() && !host.as_str().contains('@'))
-            && !text.contains(['?', '#'])
-    });
-    if !is_valid {
+    if !is_plain_http_url(text) {
         // The text is not repeated, because it may hold a password.
         return Err(SettingError::new(field, "must be http(s)://HOST[:PORT][/PATH]"));
     }
     Ok(text.trim_end_matches('/').to_owned())
+}
+
+/// Whether it is an HTTP or HTTPS URL without credentials, a query or a fragment.
+fn is_plain_http_url(text: &str) -> bool {
+    let Ok(uri) = text.parse::<Uri>() else { return false };
+    let Some(authority) = uri.authority() else { return false };
+
+    matches!(uri.scheme_str(), Some("http" | "https"))
+        && !authority.host().is_empty()
+        && !authority.as_str().contains('@')
+        && !text.contains(['?', '#'])
 }
 
 /// Reads a text file of at most 1 MiB. The error names the file.
@@ -76,6 +82,7 @@ pub fn read_file(path: &Path) -> std::io::Result<String> {
     let mut text = String::new();
     let read = offload::fs::File::open(path)
         .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text));
+
     let error = match read {
         Ok(length) if length as u64 <= MAX_FILE_BYTES => return Ok(text),
         Ok(_) => std::io::Error::other("it is larger than 1 MiB"),

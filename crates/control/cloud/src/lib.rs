@@ -34,6 +34,7 @@ pub async fn run(context: Context, config: Config) {
     let informers = informers::Informers::start(&context);
     let provider = &config.provider;
     tracing::info!(provider = provider.name(), "starting cloud controllers");
+
     let is_enabled = |name| config.controllers.is_enabled(name);
     if provider.instances().is_some() && is_enabled("cloud-node-controller") {
         node::start(&context, &informers, &config);
@@ -50,5 +51,6 @@ pub async fn run(context: Context, config: Config) {
     if provider.volumes().is_some() && is_enabled("volume-controller") {
         volume::start(&context, &informers, &config);
     }
+
     context.shutdown.cancelled().await;
 }

@@ -68,7 +68,7 @@ pub(crate) enum ReconcileError {
     Cloud(#[from] ProviderError),
 }
 
-/// Per-key backoff after provider errors: it doubles up to 5 min, as upstream's.
+/// Per-key backoff after provider errors. It doubles up to 5 minutes, the `maxRetryDelay` of upstream's service controller.
 #[derive(Debug)]
 pub(crate) struct ProviderBackoff {
     initial: Duration,
@@ -95,6 +95,7 @@ impl ProviderBackoff {
                 let count = failures.entry(key.to_owned()).or_default();
                 let backoff = transport::retry::Backoff::new(self.initial, MAX_BACKOFF).delay(*count);
                 *count += 1;
+
                 let delay = match error {
                     ProviderError::Throttled { retry_after, .. } => retry_after.max(self.initial),
                     ProviderError::Permanent(_) => MAX_BACKOFF,

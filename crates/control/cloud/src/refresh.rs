@@ -23,11 +23,23 @@ pub struct Expiring<T> {
     pub expires: Option<Timestamp>,
 }
 
+struct Cached<T> {
+    credentials: Expiring<T>,
+    renew_at: Timestamp,
+}
+
+/// How long new credentials are used before they are renewed.
+fn renewal_delay(expires: Option<Timestamp>, now: Timestamp) -> SignedDuration {
+    let Some(expires) = expires else { return REREAD_INTERVAL };
+    let lifetime = expires.duration_since(now);
+    lifetime - RENEWAL_MARGIN.min(lifetime / 2)
+}
+
 /// The current credentials of a client.
 pub struct CredentialCache<T> {
     clock: Clock,
-    /// With the time of their renewal. The lock is held while fetching, so concurrent requests fetch once.
-    current: tokio::sync::Mutex<Option<(Expiring<T>, Timestamp)>>,
+    /// The lock is held while fetching, so concurrent requests fetch once.
+    current: tokio::sync::Mutex<Option<Cached<T>>>,
     rejected: AtomicBool,
 }
 
@@ -44,25 +56,30 @@ impl<T: Clone> CredentialCache<T> {
         if self.rejected.swap(false, Ordering::Relaxed) {
             *current = None;
         }
-        if let Some((cached, _)) = current.as_ref().filter(|(_, renewal)| self.clock.now() < *renewal) {
-            return Ok(cached.value.clone());
+        if let Some(cached) = &*current
+            && self.clock.now() < cached.renew_at
+        {
+            return Ok(cached.credentials.value.clone());
         }
+
         let fetched = fetch.await;
         let now = self.clock.now();
-        let (credentials, delay) = match (fetched, current.take()) {
+        let previous = current.take().map(|cached| cached.credentials);
+        let (credentials, delay) = match (fetched, previous) {
             (Ok(new), _) => {
-                let lifetime = new.expires.map(|expires| expires.duration_since(now));
-                (new, lifetime.map_or(REREAD_INTERVAL, |left| left - RENEWAL_MARGIN.min(left / 2)))
+                let delay = renewal_delay(new.expires, now);
+                (new, delay)
             }
-            (Err(error), Some((old, _))) if old.expires.is_none_or(|expires| now < expires) => {
+            (Err(error), Some(old)) if old.expires.is_none_or(|expires| now < expires) => {
                 tracing::warn!(%error, "failed to renew cloud credentials; using the current ones");
                 let left = old.expires.map_or(RETRY_DELAY, |expires| expires.duration_since(now));
                 (old, RETRY_DELAY.min(left))
             }
             (Err(error), _) => return Err(error),
         };
+
         let value = credentials.value.clone();
-        *current = Some((credentials, now.checked_add(delay).unwrap_or(now)));
+        *current = Some(Cached { credentials, renew_at: now.checked_add(delay).unwrap_or(now) });
         Ok(value)
     }
 

@@ -56,13 +56,16 @@ pub struct HttpClient(Arc<http_client::Client>);
 impl HttpClient {
     /// A client that trusts the CAs of a provider's `caBundle`, or else the system's.
     pub fn new(ca_bundle: Option<&Path>) -> Result<Self, SettingError> {
-        let invalid = |what: String| SettingError::new("caBundle", what);
-        let authorities = ca_bundle.map(read_file).transpose().map_err(|error| invalid(error.to_string()))?;
-        if authorities.as_deref() == Some("") {
-            return Err(invalid("the file is empty".to_owned()));
+        let mut authorities = String::new();
+        if let Some(path) = ca_bundle {
+            authorities = read_file(path).map_err(|error| SettingError::new("caBundle", error))?;
+            if authorities.is_empty() {
+                return Err(SettingError::new("caBundle", "the file is empty"));
+            }
         }
-        let client = http_client::Client::new(authorities.unwrap_or_default().as_bytes())
-            .map_err(|error| invalid(error.to_string()))?;
+
+        let client = http_client::Client::new(authorities.as_bytes())
+            .map_err(|error| SettingError::new("caBundle", error))?;
         Ok(Self(Arc::new(client)))
     }
 
@@ -82,6 +85,7 @@ impl HttpClient {
         if request.body().is_empty() && [Method::POST, Method::PUT].contains(request.method()) {
             request.headers_mut().insert(header::CONTENT_LENGTH, 0.into());
         }
+
         let response = self.0.send(request, MAX_RESPONSE_BYTES, timeout).await;
         response.map_err(|error| ProviderError::Transient(format!("{operation}: {error}")))
     }

@@ -9,6 +9,13 @@ const KNOWN: [(&str, &str); 5] = [
     ("volume-controller", "volume"),
 ];
 
+/// The name of the controller that an entry enables or disables.
+fn controller_of(entry: &str) -> Option<&'static str> {
+    let given = entry.strip_prefix('-').unwrap_or(entry);
+    let (name, _) = KNOWN.into_iter().find(|&(name, alias)| given == name || given == alias)?;
+    Some(name)
+}
+
 /// The controllers that run if the provider supports them; all by default.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Selection {
@@ -18,19 +25,24 @@ pub struct Selection {
 impl Selection {
     /// Parses the flag: `*` enables all, `name` one, and `-name` disables one. The first entry for a controller wins.
     pub fn new(entries: &[String]) -> anyhow::Result<Self> {
-        let names = |entry: &str, (long, short): (&str, &str)| {
-            [long, short].contains(&entry.strip_prefix('-').unwrap_or(entry))
-        };
-        if let Some(entry) =
-            entries.iter().find(|entry| *entry != "*" && !KNOWN.iter().any(|known| names(entry, *known)))
-        {
-            anyhow::bail!("{entry:?} is not in the list of known controllers");
+        for entry in entries {
+            if entry != "*" && controller_of(entry).is_none() {
+                anyhow::bail!("{entry:?} is not in the list of known controllers");
+            }
         }
-        let is_disabled = |known: &(&str, &str)| match entries.iter().find(|entry| names(entry, *known)) {
-            Some(entry) => entry.starts_with('-'),
-            None => !entries.iter().any(|entry| entry == "*"),
-        };
-        Ok(Self { disabled: KNOWN.into_iter().filter(is_disabled).map(|(name, _)| name).collect() })
+
+        let enables_all = entries.iter().any(|entry| entry == "*");
+        let mut disabled = Vec::new();
+        for (name, _) in KNOWN {
+            let is_enabled = match entries.iter().find(|entry| controller_of(entry) == Some(name)) {
+                Some(entry) => !entry.starts_with('-'),
+                None => enables_all,
+            };
+            if !is_enabled {
+                disabled.push(name);
+            }
+        }
+        Ok(Self { disabled })
     }
 
     pub(crate) fn is_enabled(&self, name: &str) -> bool {

@@ -3,8 +3,6 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use small_code::CollectBTree;
-
 use crate::provider::{LoadBalancerPort, LoadBalancerSpec, ProviderError, ProviderResult};
 
 pub(super) const PREFIX: &str = "service.beta.kubernetes.io/aws-load-balancer-";
@@ -46,10 +44,8 @@ pub(super) type Pairs = BTreeMap<String, String>;
 
 /// The trimmed value of an annotation, unless it is empty.
 pub(super) fn annotation<'a>(spec: &'a LoadBalancerSpec, suffix: &str) -> Option<&'a str> {
-    spec.annotations
-        .get(&format!("{PREFIX}{suffix}"))
-        .map(|value| value.trim())
-        .filter(|value| !value.is_empty())
+    let value = spec.annotations.get(&format!("{PREFIX}{suffix}"))?.trim();
+    if value.is_empty() { None } else { Some(value) }
 }
 
 pub(super) fn invalid_annotation(suffix: &str, problem: &str) -> ProviderError {
@@ -67,11 +63,15 @@ fn parse_list(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Vec<Strin
 
 /// A list of `KEY=VALUE`. A bare key has an empty value.
 fn parse_pairs(spec: &LoadBalancerSpec, suffix: &str) -> ProviderResult<Pairs> {
-    let pair = |entry: &String| match entry.split_once('=').unwrap_or((entry, "")) {
-        ("", _) => Err(invalid_annotation(suffix, "must be a list of KEY=VALUE")),
-        (key, value) => Ok((key.trim().to_owned(), value.trim().to_owned())),
-    };
-    parse_list(spec, suffix)?.iter().map(pair).try_collect_btree()
+    let mut pairs = Pairs::new();
+    for entry in parse_list(spec, suffix)? {
+        let (key, value) = entry.split_once('=').unwrap_or((&entry, ""));
+        if key.is_empty() {
+            return Err(invalid_annotation(suffix, "must be a list of KEY=VALUE"));
+        }
+        pairs.insert(key.trim().to_owned(), value.trim().to_owned());
+    }
+    Ok(pairs)
 }
 
 /// The value in lower case, which must be one of `allowed`.
@@ -91,10 +91,12 @@ fn parse_number(
     default: u16,
 ) -> ProviderResult<u16> {
     let Some(text) = annotation(spec, suffix) else { return Ok(default) };
-    let number = text.parse().ok().filter(|number| range.contains(number));
-    number.ok_or_else(|| {
-        invalid_annotation(suffix, &format!("must be a number from {} to {}", range.start(), range.end()))
-    })
+    if let Ok(number) = text.parse()
+        && range.contains(&number)
+    {
+        return Ok(number);
+    }
+    Err(invalid_annotation(suffix, &format!("must be a number from {} to {}", range.start(), range.end())))
 }
 
 /// What a port's listener and target group look like.
@@ -120,8 +122,16 @@ pub(super) struct Settings {
     pub tags: Pairs,
     /// IDs or `Name` tags.
     pub subnets: Vec<String>,
-    /// The field of a subnet mapping, and its value for each subnet.
-    pub addresses: Option<(&'static str, Vec<String>)>,
+    pub addresses: Option<FixedAddresses>,
+}
+
+/// The Elastic IPs or the private addresses that a Service requests.
+#[derive(Debug)]
+pub(super) struct FixedAddresses {
+    /// The field of a subnet mapping that takes them.
+    pub field: &'static str,
+    /// One for each subnet, in the same order.
+    pub values: Vec<String>,
 }
 
 impl Settings {
@@ -134,19 +144,8 @@ impl Settings {
                 "must not set tags below kubernetes.io/ or skiff.dev/",
             ));
         }
-        let addresses =
-            match (parse_list(spec, "eip-allocations")?, parse_list(spec, "private-ipv4-addresses")?) {
-                (public, private) if private.is_empty() => {
-                    (!public.is_empty()).then_some(("AllocationId", public))
-                }
-                (public, private) if public.is_empty() => Some(("PrivateIPv4Address", private)),
-                _ => {
-                    return Err(invalid_annotation(
-                        "eip-allocations",
-                        "cannot be combined with private-ipv4-addresses",
-                    ));
-                }
-            };
+        let addresses = fixed_addresses(spec)?;
+
         Ok(Self {
             ports: port_settings(spec, !certificates.is_empty())?,
             certificates,
@@ -157,6 +156,21 @@ impl Settings {
             subnets: parse_list(spec, "subnets")?,
             addresses,
         })
+    }
+}
+
+fn fixed_addresses(spec: &LoadBalancerSpec) -> ProviderResult<Option<FixedAddresses>> {
+    let public = parse_list(spec, "eip-allocations")?;
+    let private = parse_list(spec, "private-ipv4-addresses")?;
+
+    if public.is_empty() && private.is_empty() {
+        Ok(None)
+    } else if private.is_empty() {
+        Ok(Some(FixedAddresses { field: "AllocationId", values: public }))
+    } else if public.is_empty() {
+        Ok(Some(FixedAddresses { field: "PrivateIPv4Address", values: private }))
+    } else {
+        Err(invalid_annotation("eip-allocations", "cannot be combined with private-ipv4-addresses"))
     }
 }
 
@@ -175,20 +189,23 @@ fn port_settings(spec: &LoadBalancerSpec, has_certificate: bool) -> ProviderResu
     if has_certificate && !selected.is_empty() && !selected.iter().any(|entry| selects_any(entry, spec)) {
         return Err(invalid_annotation("ssl-ports", "must list names or numbers of the Service's TCP ports"));
     }
+
     let backend = parse_choice(spec, "backend-protocol", &["tcp", "http", "ssl", "https"])?;
     let encrypts_backend = matches!(backend.as_deref(), Some("ssl" | "https"));
-    let settings = |port: &LoadBalancerPort| {
+
+    let mut settings = Vec::new();
+    for port in &spec.ports {
         let is_selected = selected.is_empty() || selected.iter().any(|entry| selects_port(entry, port));
         let is_tls = has_certificate && port.protocol == "TCP" && is_selected;
         let protocol = |tls: bool| if tls { "TLS".to_owned() } else { port.protocol.clone() };
-        Ok(PortSettings {
+        settings.push(PortSettings {
             port: port.clone(),
             listener_protocol: protocol(is_tls),
             target_protocol: protocol(is_tls && encrypts_backend),
             health_check: health_check(spec, port)?,
-        })
-    };
-    spec.ports.iter().map(settings).collect()
+        });
+    }
+    Ok(settings)
 }
 
 /// By default, nodes are checked by the Service's own health check, or by connecting to the node port.
@@ -208,17 +225,19 @@ fn health_check(
         Some("traffic-port") => "traffic-port".to_owned(),
         Some(_) => parse_number(spec, "healthcheck-port", 1..=u16::MAX, 0)?.to_string(),
     };
+
     let interval = parse_number(spec, "healthcheck-interval", 5..=300, 30)?;
     let timeout = parse_number(spec, "healthcheck-timeout", 2..=120, (interval - 1).min(10))?;
-    let threshold =
-        |suffix, default| parse_number(spec, suffix, 2..=10, default).map(|count| count.to_string());
+    let healthy_threshold = parse_number(spec, "healthcheck-healthy-threshold", 2..=10, 5)?;
+    let unhealthy_threshold = parse_number(spec, "healthcheck-unhealthy-threshold", 2..=10, 2)?;
     let mut check = vec![
         ("HealthCheckPort", check_port),
         ("HealthCheckIntervalSeconds", interval.to_string()),
         ("HealthCheckTimeoutSeconds", timeout.to_string()),
-        ("HealthyThresholdCount", threshold("healthcheck-healthy-threshold", 5)?),
-        ("UnhealthyThresholdCount", threshold("healthcheck-unhealthy-threshold", 2)?),
+        ("HealthyThresholdCount", healthy_threshold.to_string()),
+        ("UnhealthyThresholdCount", unhealthy_threshold.to_string()),
     ];
+
     let path = annotation(spec, "healthcheck-path");
     let codes = annotation(spec, "healthcheck-success-codes");
     if protocol != "TCP" {
@@ -232,29 +251,34 @@ fn health_check(
 
 /// Describes the annotations that lack another one, or a port, to take full effect.
 pub(super) fn incomplete_warnings(spec: &LoadBalancerSpec) -> Vec<String> {
-    let is_set = |suffix: &&str| annotation(spec, suffix).is_some();
-    let checks_http = annotation(spec, "healthcheck-protocol")
-        .map_or(spec.health_check_port.is_some(), |protocol| !protocol.eq_ignore_ascii_case("tcp"));
-    let requirements = [
-        (["ssl-ports", "ssl-negotiation-policy"], is_set(&"ssl-cert"), "ssl-cert"),
-        (
-            ["healthcheck-path", "healthcheck-success-codes"],
-            checks_http,
-            "healthcheck-protocol http or https",
-        ),
-    ];
     let mut warnings = Vec::new();
-    for (suffixes, _, needed) in requirements.into_iter().filter(|(_, is_met, _)| !is_met) {
-        let unused = suffixes.into_iter().filter(is_set);
-        warnings
-            .extend(unused.map(|suffix| format!("{PREFIX}{suffix} has no effect without {PREFIX}{needed}")));
+    if annotation(spec, "ssl-cert").is_none() {
+        warn_of_unused(spec, &["ssl-ports", "ssl-negotiation-policy"], "ssl-cert", &mut warnings);
     }
-    if parse_list(spec, "ssl-ports")
-        .is_ok_and(|entries| !entries.iter().all(|entry| selects_any(entry, spec)))
+
+    let checks_http = match annotation(spec, "healthcheck-protocol") {
+        Some(protocol) => !protocol.eq_ignore_ascii_case("tcp"),
+        None => spec.health_check_port.is_some(),
+    };
+    if !checks_http {
+        let http_only = ["healthcheck-path", "healthcheck-success-codes"];
+        warn_of_unused(spec, &http_only, "healthcheck-protocol http or https", &mut warnings);
+    }
+
+    if let Ok(entries) = parse_list(spec, "ssl-ports")
+        && !entries.iter().all(|entry| selects_any(entry, spec))
     {
         warnings.push(format!("{PREFIX}ssl-ports lists a port that is not among the Service's TCP ports"));
     }
     warnings
+}
+
+fn warn_of_unused(spec: &LoadBalancerSpec, suffixes: &[&str], needed: &str, warnings: &mut Vec<String>) {
+    for suffix in suffixes {
+        if annotation(spec, suffix).is_some() {
+            warnings.push(format!("{PREFIX}{suffix} has no effect without {PREFIX}{needed}"));
+        }
+    }
 }
 
 /// Switches that have an annotation of their own are off without it. Other attributes keep their last value.
@@ -267,11 +291,14 @@ fn balancer_attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
         let value = parse_choice(spec, suffix, &["true", "false"])?.or(attributes.remove(key));
         attributes.insert(key.to_owned(), value.unwrap_or_else(|| "false".to_owned()));
     }
+
     for (suffix, key) in [
         ("access-log-s3-bucket-name", "access_logs.s3.bucket"),
         ("access-log-s3-bucket-prefix", "access_logs.s3.prefix"),
     ] {
-        attributes.extend(annotation(spec, suffix).map(|value| (key.to_owned(), value.to_owned())));
+        if let Some(value) = annotation(spec, suffix) {
+            attributes.insert(key.to_owned(), value.to_owned());
+        }
     }
     Ok(attributes)
 }
@@ -285,6 +312,7 @@ fn target_group_attributes(spec: &LoadBalancerSpec) -> ProviderResult<Pairs> {
             attributes.insert(key.to_owned(), is_on.to_string());
         }
     }
+
     if spec.client_affinity {
         attributes.insert("stickiness.type".to_owned(), "source_ip".to_owned());
     }

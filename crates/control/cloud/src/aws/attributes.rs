@@ -14,11 +14,12 @@ fn read_pairs(members: Vec<roxmltree::Node<'_, '_>>) -> Pairs {
 }
 
 /// Adds a list of keys and values to a request.
-pub(super) fn with_pairs(parameters: Parameters, list: &str, pairs: &Pairs) -> Parameters {
-    pairs.iter().zip(1..).fold(parameters, |parameters, ((key, value), number): (_, usize)| {
-        let member = format!("{list}.member.{number}");
-        parameters.with(format!("{member}.Key"), key).with(format!("{member}.Value"), value)
-    })
+pub(super) fn with_pairs(mut parameters: Parameters, list: &str, pairs: &Pairs) -> Parameters {
+    for (index, (key, value)) in pairs.iter().enumerate() {
+        let member = format!("{list}.member.{}", index + 1);
+        parameters = parameters.with(format!("{member}.Key"), key).with(format!("{member}.Value"), value);
+    }
+    parameters
 }
 
 impl Aws {
@@ -31,10 +32,10 @@ impl Aws {
     ) -> ProviderResult<()> {
         let action = format!("Describe{kind}Attributes");
         let resource = Parameters::default().with(format!("{kind}Arn"), arn);
-        let current = call_and_read(&self.client, &self.elb, &action, &resource, |root| {
+        let reading = call_and_read(&self.client, &self.elb, &action, &resource, |root| {
             read_pairs(items(root, &[&format!("{action}Result"), "Attributes"]))
         });
-        let current = match current.await {
+        let current = match reading.await {
             // Only Services that turn an attribute on need this permission.
             Err(error @ ProviderError::Forbidden(_)) if desired.values().all(|value| value == "false") => {
                 tracing::warn!(%error, arn, "cannot check for attributes to turn off");
@@ -42,9 +43,10 @@ impl Aws {
             }
             current => current?,
         };
-        let holds =
-            |(key, value): (&String, &String)| current.get(key).map_or("false", String::as_str) == value;
-        if !desired.iter().all(holds) {
+
+        let is_current =
+            desired.iter().all(|(key, value)| current.get(key).map_or("false", String::as_str) == value);
+        if !is_current {
             let parameters = with_pairs(resource, "Attributes", desired);
             self.client.call(&self.elb, &format!("Modify{kind}Attributes"), &parameters).await?;
         }
@@ -56,12 +58,14 @@ impl Aws {
         if desired.is_empty() {
             return Ok(());
         }
+
         let resource = Parameters::default().with("ResourceArns.member.1", arn);
         let current = call_and_read(&self.client, &self.elb, "DescribeTags", &resource, |root| {
             let resources = items(root, &["DescribeTagsResult", "TagDescriptions"]);
             read_pairs(resources.into_iter().flat_map(|resource| items(resource, &["Tags"])).collect())
-        });
-        let current = current.await?;
+        })
+        .await?;
+
         if desired.iter().any(|(key, value)| current.get(key) != Some(value)) {
             self.client.call(&self.elb, "AddTags", &with_pairs(resource, "Tags", desired)).await?;
         }

@@ -16,6 +16,8 @@ use crate::request::{RequestError, retry};
 pub use super::query::Parameters;
 pub use super::session::Endpoint;
 
+const MAX_PAGES: usize = 1000;
+
 /// How an API passes the token of a list's next page.
 #[derive(Clone, Copy)]
 pub struct Pagination<'a> {
@@ -64,6 +66,21 @@ impl Client {
         self.send_with_retries(endpoint, action, parameters, false).await
     }
 
+    /// Sends a deletion. An error with `not_found_code` counts as success.
+    pub(super) async fn delete(
+        &self,
+        endpoint: &Endpoint,
+        action: &str,
+        parameters: &Parameters,
+        not_found_code: &str,
+    ) -> ProviderResult<()> {
+        match self.call(endpoint, action, parameters).await {
+            Ok(_) => Ok(()),
+            Err(failure) if failure.code == not_found_code => Ok(()),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
     async fn send_with_retries(
         &self,
         endpoint: &Endpoint,
@@ -75,12 +92,14 @@ impl Client {
             let attempt = || send(&self.session, endpoint, action, parameters, Some(&credentials));
             retry(&self.session.environment.entropy, repeatable, attempt).await
         };
+
         let credentials = self.credentials.get().await?;
         let result = send_with(credentials.clone()).await;
         if !matches!(result, Err(RequestError { error: ProviderError::Unauthenticated(_), .. })) {
             return result;
         }
-        // They may have been revoked or replaced before their expiry.
+
+        // The credentials may have been revoked or replaced before their expiry.
         self.credentials.invalidate();
         match self.credentials.get().await? {
             renewed if renewed != credentials => send_with(renewed).await,
@@ -99,8 +118,8 @@ impl Client {
     ) -> Result<Vec<T>, RequestError> {
         let mut all = Vec::new();
         let mut next = String::new();
-        // Limit the pages: an incomplete list must not be acted on.
-        for _ in 0..1000 {
+
+        for _ in 0..MAX_PAGES {
             let page = match next.as_str() {
                 "" => parameters.clone(),
                 next => parameters.clone().with(pagination.parameter, next),
@@ -108,6 +127,7 @@ impl Client {
             let response = self.call(endpoint, action, &page).await?;
             let document = xml::parse(&response)?;
             all.extend(read_page(document.root_element()));
+
             let following = xml::text(document.root_element(), pagination.response_path).to_owned();
             if following.is_empty() {
                 return Ok(all);
@@ -117,6 +137,8 @@ impl Client {
             }
             next = following;
         }
+
+        // An incomplete list must not be acted on.
         Err(ProviderError::Transient(format!("{action}: the response has too many pages")).into())
     }
 }

@@ -51,12 +51,13 @@ pub(super) fn from_environment(environment: &Environment) -> Result<Option<Sourc
 pub(super) fn choose(environment: &Environment, profiles: &Profiles) -> Result<Source> {
     let assumes_role =
         profiles.setting("role_arn").is_some() && profiles.setting("web_identity_token_file").is_none();
-    if let Some(file) = environment.var("AWS_WEB_IDENTITY_TOKEN_FILE").filter(|_| !assumes_role) {
+    if !assumes_role && let Some(file) = environment.var("AWS_WEB_IDENTITY_TOKEN_FILE") {
         let arn = environment.var("AWS_ROLE_ARN").or(profiles.setting("role_arn"));
         let arn = arn.context("AWS_WEB_IDENTITY_TOKEN_FILE requires AWS_ROLE_ARN")?;
         let session = environment.var("AWS_ROLE_SESSION_NAME").or(profiles.setting("role_session_name"));
         return Ok(Source::WebIdentity { role: role_parameters(arn, session), token_file: file.to_owned() });
     }
+
     if let Some(source) = from_profile(environment, profiles, &profiles.selected, 0)? {
         return Ok(source);
     }
@@ -86,6 +87,10 @@ fn role_parameters(arn: &str, session: Option<&str>) -> Role {
     vec![("RoleArn", arn.to_owned()), ("RoleSessionName", session.unwrap_or("skiff").to_owned())]
 }
 
+fn profile_error(name: &str, problem: &str) -> anyhow::Error {
+    anyhow!("profile {name:?}: {problem}")
+}
+
 fn from_profile(
     environment: &Environment,
     profiles: &Profiles,
@@ -94,43 +99,64 @@ fn from_profile(
 ) -> Result<Option<Source>> {
     let Some(profile) = profiles.get(name) else { return Ok(None) };
     let get = |key: &str| profile.get(key).map(String::as_str);
-    let invalid = |what: &str| anyhow!("profile {name:?}: {what}");
+
     let token = get("aws_session_token").or(get("aws_security_token"));
     let own_keys = static_keys(get("aws_access_key_id"), get("aws_secret_access_key"), token).map_err(
-        |IncompleteKeys| invalid("aws_access_key_id and aws_secret_access_key must be set together"),
+        |IncompleteKeys| {
+            profile_error(name, "aws_access_key_id and aws_secret_access_key must be set together")
+        },
     )?;
+
     // As a source, a profile's keys count before its role. So a profile can be its own source.
-    let Some(arn) = get("role_arn").filter(|_| depth == 0 || own_keys.is_none()) else {
-        if get("web_identity_token_file").is_some() && own_keys.is_none() {
-            return Err(invalid("web_identity_token_file requires role_arn"));
-        }
-        let source =
-            own_keys.or(get("credential_process").map(|command| Source::Process(command.to_owned())));
-        if source.is_none() && is_interactive(profile) {
-            return Err(invalid("signing in through a browser is not supported; use credential_process"));
-        }
-        return Ok(source);
-    };
+    if depth > 0 && own_keys.is_some() {
+        return Ok(own_keys);
+    }
+    let Some(arn) = get("role_arn") else { return source_without_role(name, profile, own_keys) };
+
     let mut role = role_parameters(arn, get("role_session_name"));
-    role.extend(get("duration_seconds").map(|seconds| ("DurationSeconds", seconds.to_owned())));
+    if let Some(seconds) = get("duration_seconds") {
+        role.push(("DurationSeconds", seconds.to_owned()));
+    }
     if let Some(file) = get("web_identity_token_file") {
         return Ok(Some(Source::WebIdentity { role, token_file: file.to_owned() }));
     }
+
     if get("mfa_serial").is_some() {
-        return Err(invalid("mfa_serial is not supported"));
+        return Err(profile_error(name, "mfa_serial is not supported"));
     }
-    role.extend(get("external_id").map(|id| ("ExternalId", id.to_owned())));
-    let source = match (get("source_profile"), get("credential_source")) {
-        (Some(_), None) if depth == MAX_PROFILE_DEPTH => return Err(invalid("source_profile forms a loop")),
+    if let Some(id) = get("external_id") {
+        role.push(("ExternalId", id.to_owned()));
+    }
+
+    let caller = match (get("source_profile"), get("credential_source")) {
+        (Some(_), None) if depth == MAX_PROFILE_DEPTH => {
+            return Err(profile_error(name, "source_profile forms a loop"));
+        }
         (Some(source), None) => from_profile(environment, profiles, source, depth + 1)?,
         (None, Some("Environment")) => from_environment(environment)?,
         (None, Some("EcsContainer")) => container_source(environment)?,
         (None, Some("Ec2InstanceMetadata")) => Some(Source::Instance),
-        (None, Some(other)) => return Err(invalid(&format!("credential_source {other:?} is unknown"))),
-        _ => return Err(invalid("role_arn requires either source_profile or credential_source")),
+        (None, Some(other)) => {
+            return Err(profile_error(name, &format!("credential_source {other:?} is unknown")));
+        }
+        _ => return Err(profile_error(name, "role_arn requires either source_profile or credential_source")),
     };
-    let source = source.ok_or_else(|| invalid("its source has no credentials"))?;
-    Ok(Some(Source::AssumeRole { role, caller: Box::new(source) }))
+    let caller = caller.ok_or_else(|| profile_error(name, "its source has no credentials"))?;
+    Ok(Some(Source::AssumeRole { role, caller: Box::new(caller) }))
+}
+
+fn source_without_role(name: &str, profile: &Profile, own_keys: Option<Source>) -> Result<Option<Source>> {
+    if own_keys.is_some() {
+        Ok(own_keys)
+    } else if profile.contains_key("web_identity_token_file") {
+        Err(profile_error(name, "web_identity_token_file requires role_arn"))
+    } else if let Some(command) = profile.get("credential_process") {
+        Ok(Some(Source::Process(command.clone())))
+    } else if is_interactive(profile) {
+        Err(profile_error(name, "signing in through a browser is not supported; use credential_process"))
+    } else {
+        Ok(None)
+    }
 }
 
 fn is_interactive(profile: &Profile) -> bool {
@@ -138,22 +164,31 @@ fn is_interactive(profile: &Profile) -> bool {
 }
 
 fn container_source(environment: &Environment) -> Result<Option<Source>> {
-    let relative = environment.var("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
-    let relative = relative.map(|path| format!("http://{}{path}", CONTAINER_HOSTS[0]));
-    let Some(url) = relative.or(environment.var("AWS_CONTAINER_CREDENTIALS_FULL_URI").map(str::to_owned))
-    else {
+    let url = if let Some(path) = environment.var("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
+        format!("http://{}{path}", CONTAINER_HOSTS[0])
+    } else if let Some(url) = environment.var("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
+        url.to_owned()
+    } else {
         return Ok(None);
     };
-    let is_safe = url.parse::<Uri>().is_ok_and(|uri| {
-        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-        let is_local =
-            CONTAINER_HOSTS.contains(&host) || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
-        uri.scheme_str() == Some("https") || (uri.scheme_str() == Some("http") && is_local)
-    });
-    if !is_safe {
+
+    if !is_encrypted_or_local(&url) {
         return Err(anyhow!(
             "the container credentials URI must use https, loopback, or the address of ECS or EKS"
         ));
     }
     Ok(Some(Source::Container(url)))
+}
+
+fn is_encrypted_or_local(url: &str) -> bool {
+    let Ok(uri) = url.parse::<Uri>() else { return false };
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+
+    match uri.scheme_str() {
+        Some("https") => true,
+        Some("http") => {
+            CONTAINER_HOSTS.contains(&host) || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+        }
+        _ => false,
+    }
 }

@@ -44,6 +44,7 @@ impl CredentialChain {
                         AWS_WEB_IDENTITY_TOKEN_FILE, or unset AWS_EC2_METADATA_DISABLED to use the instance's role";
             return Err(SettingError::new("credentials", problem));
         }
+
         session.sts()?;
         Ok(Self {
             cache: CredentialCache::new(session.environment.clock.clone()),
@@ -70,6 +71,7 @@ impl CredentialChain {
                 "the AWS profile no longer has credentials".to_owned(),
             ));
         }
+
         // A chain of roles is followed to the source that has credentials of its own, and then assumed from there
         // outwards.
         let mut roles = Vec::new();
@@ -90,6 +92,7 @@ impl CredentialChain {
                 Source::Instance => self.instance_role().await?,
             };
         };
+
         while let Some(role) = roles.pop() {
             current = self.assume_role("AssumeRole", role, Some(&current.value)).await?;
         }
@@ -103,10 +106,10 @@ impl CredentialChain {
         caller: Option<&Credentials>,
     ) -> ProviderResult<Expiring<Credentials>> {
         let sts = self.session.sts().map_err(|error| ProviderError::Permanent(error.to_string()))?;
-        let parameters =
-            role.into_iter().fold(Parameters::default(), |all, (name, value)| all.with(name, value));
+        let parameters = Parameters::default().with_all(&role);
         let attempt = || send(&self.session, &sts, action, &parameters, caller);
         let response = retry(&self.session.environment.entropy, true, attempt).await.map_err(unavailable)?;
+
         let document = xml::parse(&response)?;
         let result = format!("{action}Result");
         parse_credentials(action, &|name| {
@@ -120,6 +123,7 @@ impl CredentialChain {
             Some(file) => Some(read_token(file)?),
             None => environment.var("AWS_CONTAINER_AUTHORIZATION_TOKEN").map(str::to_owned),
         };
+
         let header = token.as_deref().map(|token| ("authorization", token));
         let response = self.session.local_request(Method::GET, url, header).await.map_err(unavailable)?;
         read_json("the container's credentials endpoint", &response)
@@ -131,11 +135,10 @@ impl CredentialChain {
                 format!("none in the environment or a profile, and no instance role was found: {error}");
             ProviderError::Unauthenticated(problem)
         })?;
+
         let path = format!("iam/security-credentials/{}", roles.lines().next().unwrap_or_default());
-        read_json(
-            "the instance metadata service",
-            &self.session.read_metadata(&path).await.map_err(unavailable)?,
-        )
+        let response = self.session.read_metadata(&path).await.map_err(unavailable)?;
+        read_json("the instance metadata service", &response)
     }
 }
 
@@ -153,15 +156,17 @@ fn read_token(file: &str) -> ProviderResult<String> {
     Ok(text.trim().to_owned())
 }
 
-/// Its output stays out of errors, which become events.
+/// Runs a `credential_process`. Its output stays out of errors, which become events.
 async fn run_process(command: &str) -> ProviderResult<Expiring<Credentials>> {
     use host::process::{Command, LinuxRunner, Runner as _};
+
     let failed = |problem: String| ProviderError::Unauthenticated(format!("credential_process {problem}"));
     let output = LinuxRunner.output(&Command::new("/bin/sh").args(["-c", command])).await;
     let output = output.map_err(|error| failed(format!("failed: {error}")))?;
     if !output.success() {
         return Err(failed(format!("exited with code {}", output.status)));
     }
+
     read_json("credential_process", &String::from_utf8_lossy(&output.stdout))
 }
 
@@ -173,16 +178,17 @@ fn read_json(origin: &str, text: &str) -> ProviderResult<Expiring<Credentials>> 
 fn parse_credentials(origin: &str, field: &dyn Fn(&str) -> String) -> ProviderResult<Expiring<Credentials>> {
     let invalid = |problem: &str| ProviderError::Unauthenticated(format!("{origin} returned {problem}"));
     let optional = |name: &str| Some(field(name)).filter(|value| !value.is_empty());
-    let (access_key, secret_key) =
-        optional("AccessKeyId").zip(optional("SecretAccessKey")).ok_or_else(|| invalid("no credentials"))?;
-    let expires = optional("Expiration")
-        .map(|text| api_machinery::clock::parse(&text).ok_or_else(|| invalid("an invalid expiry time")));
-    Ok(Expiring {
-        value: Credentials {
-            access_key,
-            secret_key,
-            session_token: optional("SessionToken").or(optional("Token")),
-        },
-        expires: expires.transpose()?,
-    })
+
+    let (Some(access_key), Some(secret_key)) = (optional("AccessKeyId"), optional("SecretAccessKey")) else {
+        return Err(invalid("no credentials"));
+    };
+    let session_token = optional("SessionToken").or(optional("Token"));
+    let expires = match optional("Expiration") {
+        Some(text) => {
+            Some(api_machinery::clock::parse(&text).ok_or_else(|| invalid("an invalid expiry time"))?)
+        }
+        None => None,
+    };
+
+    Ok(Expiring { value: Credentials { access_key, secret_key, session_token }, expires })
 }

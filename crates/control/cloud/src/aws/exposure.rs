@@ -46,13 +46,15 @@ fn ipv4_range(text: &str) -> Option<Range> {
 /// The ranges to admit, in canonical form. `None` admits every client; an empty set admits none.
 pub(super) fn allowed_ranges(spec: &LoadBalancerSpec) -> Option<BTreeSet<String>> {
     let has_firewall = FIREWALL_ANNOTATIONS.iter().any(|suffix| annotation(spec, suffix).is_some());
-    let ranges = || spec.source_ranges.iter().filter_map(|text| ipv4_range(text));
+    let ranges: Vec<Range> = spec.source_ranges.iter().filter_map(|text| ipv4_range(text)).collect();
+
     // Charts list 0.0.0.0/0 by default, which must not undo the restriction of a security group.
-    let admits_all = spec.source_ranges.is_empty() || ranges().any(|range| range.prefix() == 0);
+    let admits_all = spec.source_ranges.is_empty() || ranges.iter().any(|range| range.prefix() == 0);
     if admits_all && !has_firewall {
         return None;
     }
-    Some(ranges().filter(|range| range.prefix() > 0).map(|range| range.to_string()).collect_btree())
+
+    Some(ranges.iter().filter(|range| range.prefix() > 0).map(Range::to_string).collect_btree())
 }
 
 /// Describes the settings that are not applied as written.
@@ -78,14 +80,18 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
             _ => ignored.push(format!("{PREFIX}{suffix}")),
         }
     }
+
     if let Some(range) = spec.source_ranges.iter().find(|text| ipv4_range(text).is_none()) {
         let range: String = range.chars().take(64).collect();
         warnings.push(format!("Source range {range:?} is not an IPv4 CIDR and admits no client"));
     }
-    ignored.extend(spec.requested_address.is_some().then(|| "spec.loadBalancerIP".to_owned()));
+    if spec.requested_address.is_some() {
+        ignored.push("spec.loadBalancerIP".to_owned());
+    }
+
     // Several names share a message, because the recorder combines many similar events into one.
-    let describe =
-        |names: &[String]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));
-    warnings.extend(ignored.chunks(8).map(describe));
+    for names in ignored.chunks(8) {
+        warnings.push(format!("Not supported, and ignored by the load balancer: {}", names.join(", ")));
+    }
     warnings
 }

@@ -26,13 +26,17 @@ pub(super) struct Instance {
 }
 
 pub(super) fn instance_id(provider_id: &str) -> ProviderResult<&str> {
-    let id = provider_id.strip_prefix("aws://").and_then(|path| path.rsplit('/').next());
-    id.filter(|id| id.starts_with("i-")).ok_or_else(|| {
-        ProviderError::Permanent(format!("{provider_id:?} is not the provider ID of an AWS instance"))
-    })
+    if let Some(path) = provider_id.strip_prefix("aws://")
+        && let Some(id) = path.rsplit('/').next()
+        && id.starts_with("i-")
+    {
+        return Ok(id);
+    }
+    Err(ProviderError::Permanent(format!("{provider_id:?} is not the provider ID of an AWS instance")))
 }
 
-fn parse_instance(node: Node<'_, '_>) -> Instance {
+/// The type and the value of each of an instance's node addresses.
+fn parse_addresses(node: Node<'_, '_>) -> Vec<(String, String)> {
     let mut addresses = Vec::new();
     let mut add = |kind: &str, address: &str| {
         let new = (kind.to_owned(), address.to_owned());
@@ -40,6 +44,7 @@ fn parse_instance(node: Node<'_, '_>) -> Instance {
             addresses.push(new);
         }
     };
+
     add("InternalIP", text(node, &["privateIpAddress"]));
     for interface in items(node, &["networkInterfaceSet"]) {
         for address in items(interface, &["privateIpAddressesSet"]) {
@@ -50,6 +55,10 @@ fn parse_instance(node: Node<'_, '_>) -> Instance {
     add("InternalDNS", text(node, &["privateDnsName"]));
     add("Hostname", text(node, &["privateDnsName"]));
     add("ExternalDNS", text(node, &["dnsName"]));
+    addresses
+}
+
+fn parse_instance(node: Node<'_, '_>) -> Instance {
     let devices = items(node, &["blockDeviceMapping"]);
     Instance {
         id: text(node, &["instanceId"]).to_owned(),
@@ -57,8 +66,16 @@ fn parse_instance(node: Node<'_, '_>) -> Instance {
         zone: text(node, &["placement", "availabilityZone"]).to_owned(),
         kind: text(node, &["instanceType"]).to_owned(),
         devices: devices.into_iter().map(|device| text(device, &["deviceName"]).to_owned()).collect(),
-        addresses,
+        addresses: parse_addresses(node),
     }
+}
+
+fn parse_instances(page: Node<'_, '_>) -> Vec<Instance> {
+    let mut instances = Vec::new();
+    for reservation in items(page, &["reservationSet"]) {
+        instances.extend(items(reservation, &["instancesSet"]).into_iter().map(parse_instance));
+    }
+    instances
 }
 
 impl Aws {
@@ -79,21 +96,21 @@ impl Aws {
                     &["pending", "running", "stopping", "stopped", "shutting-down"],
                 ),
         };
-        let found =
-            self.client.list_pages(&self.ec2, "DescribeInstances", parameters, Pagination::EC2, |page| {
-                let reservations = items(page, &["reservationSet"]);
-                reservations
-                    .into_iter()
-                    .flat_map(|reservation| items(reservation, &["instancesSet"]))
-                    .map(parse_instance)
-                    .collect()
-            });
-        let found = match found.await {
+
+        let listing = self.client.list_pages(
+            &self.ec2,
+            "DescribeInstances",
+            parameters,
+            Pagination::EC2,
+            parse_instances,
+        );
+        let found = match listing.await {
             Ok(found) => found,
             // EC2 also says this about an instance that was launched moments ago.
             Err(failure) if failure.code == "InvalidInstanceID.NotFound" => Vec::new(),
             Err(failure) => return Err(failure.into()),
         };
+
         match (found.len(), &node.provider_id) {
             (0 | 1, None) | (1, Some(_)) => Ok(found.into_iter().next()),
             (0, Some(id)) if node.created.is_some_and(|created| self.is_recent(created)) => {
@@ -126,6 +143,7 @@ impl Instances for Aws {
         let Some(instance) = instance else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
+
         Ok(InstanceMetadata {
             provider_id: format!("aws:///{}/{}", instance.zone, instance.id),
             addresses: instance.addresses,

@@ -31,6 +31,14 @@ fn parse_listener(node: Node<'_, '_>) -> Listener {
     }
 }
 
+/// The ARN of a listener's certificate, unless it is the default one.
+fn parse_additional_certificate(node: Node<'_, '_>) -> Option<String> {
+    if text(node, &["IsDefault"]) == "true" {
+        return None;
+    }
+    Some(text(node, &["CertificateArn"]).to_owned())
+}
+
 impl Aws {
     async fn describe_listeners(&self, balancer: &str) -> ProviderResult<Vec<Listener>> {
         let parameters = Parameters::default().with("LoadBalancerArn", balancer);
@@ -39,10 +47,7 @@ impl Aws {
 
     async fn delete_listener(&self, listener: &Listener) -> ProviderResult<()> {
         let parameters = Parameters::default().with("ListenerArn", &listener.arn);
-        match self.client.call(&self.elb, "DeleteListener", &parameters).await {
-            Err(failure) if failure.code != "ListenerNotFound" => Err(failure.into()),
-            Ok(_) | Err(_) => Ok(()),
-        }
+        self.client.delete(&self.elb, "DeleteListener", &parameters, "ListenerNotFound").await
     }
 
     /// Makes a load balancer unreachable.
@@ -72,6 +77,7 @@ impl Aws {
                 self.delete_listener(&listener).await?
             }
         }
+
         for (desired, group) in settings.ports.iter().zip(groups) {
             let current = existing.iter().find(|listener| listener.port == desired.port.port);
             let arn = self.ensure_listener(balancer, current, settings, desired, group).await?;
@@ -91,29 +97,33 @@ impl Aws {
         desired: &PortSettings,
         group: &str,
     ) -> ProviderResult<String> {
-        let certificate = settings.certificates.first().filter(|_| desired.listener_protocol == "TLS");
+        let certificate =
+            if desired.listener_protocol == "TLS" { settings.certificates.first() } else { None };
         let policy = certificate.and(settings.tls_policy.as_ref());
+
         let mut parameters = Parameters::default()
             .with("DefaultActions.member.1.Type", "forward")
             .with("DefaultActions.member.1.TargetGroupArn", group);
-        for (name, value) in [("Certificates.member.1.CertificateArn", certificate), ("SslPolicy", policy)] {
-            if let Some(value) = value {
-                parameters = parameters.with(name, value);
-            }
+        if let Some(certificate) = certificate {
+            parameters = parameters.with("Certificates.member.1.CertificateArn", certificate);
         }
+        if let Some(policy) = policy {
+            parameters = parameters.with("SslPolicy", policy);
+        }
+
         let Some(current) = current else {
             let parameters = parameters
                 .with("Protocol", &desired.listener_protocol)
                 .with("Port", desired.port.port.to_string());
             return self.create_listener(&parameters.with("LoadBalancerArn", balancer)).await;
         };
+
         let is_current = current.target_group == group
             && certificate.is_none_or(|certificate| current.certificate.as_ref() == Some(certificate))
             && policy.is_none_or(|policy| current.tls_policy == *policy);
         if !is_current {
-            self.client
-                .call(&self.elb, "ModifyListener", &parameters.with("ListenerArn", &current.arn))
-                .await?;
+            let parameters = parameters.with("ListenerArn", &current.arn);
+            self.client.call(&self.elb, "ModifyListener", &parameters).await?;
         }
         Ok(current.arn.clone())
     }
@@ -121,6 +131,7 @@ impl Aws {
     async fn create_listener(&self, parameters: &Parameters) -> ProviderResult<String> {
         let response = self.client.create(&self.elb, "CreateListener", parameters).await?;
         let document = parse(&response)?;
+
         let created = items(document.root_element(), &["CreateListenerResult", "Listeners"]);
         let arn = created.first().map(|listener| parse_listener(*listener).arn);
         arn.ok_or_else(|| ProviderError::Transient("CreateListener: no listener in the response".to_owned()))
@@ -129,12 +140,10 @@ impl Aws {
     /// Ensures the certificates after the default one, among which clients choose by SNI.
     async fn ensure_certificates(&self, listener: &str, desired: &[String]) -> ProviderResult<()> {
         let resource = Parameters::default().with("ListenerArn", listener);
-        let additional = |node: Node<'_, '_>| {
-            (text(node, &["IsDefault"]) != "true").then(|| text(node, &["CertificateArn"]).to_owned())
-        };
-        let current =
-            self.elb_pages("DescribeListenerCertificates", resource.clone(), additional, "Certificates");
-        let current: Vec<String> = current.await?.into_iter().flatten().collect();
+        let action = "DescribeListenerCertificates";
+        let listing = self.elb_pages(action, resource.clone(), parse_additional_certificate, "Certificates");
+        let current: Vec<String> = listing.await?.into_iter().flatten().collect();
+
         let mut changes = Vec::new();
         for arn in desired.iter().skip(1).filter(|arn| !current.contains(arn)) {
             changes.push(("AddListenerCertificates", arn));
@@ -142,6 +151,7 @@ impl Aws {
         for arn in current.iter().filter(|arn| !desired.contains(arn)) {
             changes.push(("RemoveListenerCertificates", arn));
         }
+
         for (action, arn) in changes {
             let parameters = resource.clone().with("Certificates.member.1.CertificateArn", arn);
             self.client.call(&self.elb, action, &parameters).await?;

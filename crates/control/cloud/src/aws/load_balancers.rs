@@ -17,6 +17,7 @@ use super::annotations::Settings;
 use super::attributes::with_pairs;
 use super::client::{Pagination, Parameters};
 use super::exposure::{self, allowed_ranges, scheme};
+use super::security_groups::SecurityGroup;
 use super::subnets::{Placement, read_placement, with_subnets};
 use super::targets::target_group_name;
 use super::xml::{items, text};
@@ -85,7 +86,7 @@ fn check_ports(ports: &[LoadBalancerPort]) -> ProviderResult<()> {
 }
 
 impl Aws {
-    /// Where the next page of ELB's lists is named depends on the action.
+    /// The items of all pages of an ELB list. `list` names the element that holds them.
     pub(super) async fn elb_pages<T>(
         &self,
         action: &str,
@@ -95,15 +96,11 @@ impl Aws {
     ) -> Result<Vec<T>, crate::request::RequestError> {
         let result = format!("{action}Result");
         let marker = [result.as_str(), "NextMarker"];
-        self.client
-            .list_pages(
-                &self.elb,
-                action,
-                parameters,
-                Pagination { parameter: "Marker", response_path: &marker },
-                |page| items(page, &[&result, list]).into_iter().map(&mut read_item).collect(),
-            )
-            .await
+        let pagination = Pagination { parameter: "Marker", response_path: &marker };
+
+        let read_page =
+            |page: Node<'_, '_>| items(page, &[&result, list]).into_iter().map(&mut read_item).collect();
+        self.client.list_pages(&self.elb, action, parameters, pagination, read_page).await
     }
 
     /// The load balancers with this name; normally at most one.
@@ -136,17 +133,19 @@ impl Aws {
         settings: &Settings,
     ) -> ProviderResult<Balancer> {
         let scheme = scheme(spec);
-        let parameters =
-            Parameters::default().with("Name", name).with("Type", "network").with("Scheme", scheme);
+        let subnets = self.choose_subnets(scheme, settings).await?;
         let mut parameters =
-            with_subnets(parameters, &self.choose_subnets(scheme, settings).await?, settings)?;
+            Parameters::default().with("Name", name).with("Type", "network").with("Scheme", scheme);
+        parameters = with_subnets(parameters, &subnets, settings)?;
         if allowed_ranges(spec).is_some() {
             let group = self.narrow_security_group(name, spec).await?;
             self.admit_clients(&group, spec).await?;
             parameters = parameters.with("SecurityGroups.member.1", group.id);
         }
+
         let parameters = self.elb_tags(parameters, &spec.service, settings);
         self.client.create(&self.elb, "CreateLoadBalancer", &parameters).await?;
+
         let created = self.describe_balancers(name).await?.into_iter().find(|found| found.can_serve(spec));
         created.ok_or_else(|| {
             ProviderError::Transient(format!("load balancer {name} was created but is not visible yet"))
@@ -164,6 +163,7 @@ impl Aws {
         if found.state != "failed" && found.can_serve(spec) {
             return Ok(Some(found));
         }
+
         tracing::warn!(service = %spec.service.key, name, "replacing the load balancer; its DNS name changes");
         self.delete_balancer(&found.arn).await?;
         Ok(None)
@@ -177,17 +177,8 @@ impl Aws {
         balancer: &Balancer,
         spec: &LoadBalancerSpec,
     ) -> ProviderResult<()> {
-        let narrowed = async {
-            let group = self.narrow_security_group(name, spec).await?;
-            if balancer.security_groups != [group.id.as_str()] {
-                let parameters = Parameters::default()
-                    .with("LoadBalancerArn", &balancer.arn)
-                    .with("SecurityGroups.member.1", &group.id);
-                self.client.call(&self.elb, "SetSecurityGroups", &parameters).await?;
-            }
-            Ok(group)
-        };
-        let narrowed: ProviderResult<_> = narrowed.await;
+        let narrowed = self.narrow_access(name, balancer, spec).await;
+
         let is_refused = matches!(
             narrowed,
             Err(ProviderError::Permanent(_) | ProviderError::Forbidden(_) | ProviderError::QuotaExceeded(_))
@@ -195,16 +186,30 @@ impl Aws {
         if is_refused && allowed_ranges(spec).is_some() {
             self.delete_listeners(&balancer.arn).await?;
         }
+
         self.admit_clients(&narrowed?, spec).await
+    }
+
+    /// Revokes the rules that the Service does not need, and makes their group the load balancer's only one.
+    async fn narrow_access(
+        &self,
+        name: &str,
+        balancer: &Balancer,
+        spec: &LoadBalancerSpec,
+    ) -> ProviderResult<SecurityGroup> {
+        let group = self.narrow_security_group(name, spec).await?;
+        if balancer.security_groups != [group.id.as_str()] {
+            let parameters = Parameters::default()
+                .with("LoadBalancerArn", &balancer.arn)
+                .with("SecurityGroups.member.1", &group.id);
+            self.client.call(&self.elb, "SetSecurityGroups", &parameters).await?;
+        }
+        Ok(group)
     }
 
     async fn delete_balancer(&self, arn: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("LoadBalancerArn", arn);
-        match self.client.call(&self.elb, "DeleteLoadBalancer", &parameters).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.code == "LoadBalancerNotFound" => Ok(()),
-            Err(failure) => Err(failure.into()),
-        }
+        self.client.delete(&self.elb, "DeleteLoadBalancer", &parameters, "LoadBalancerNotFound").await
     }
 
     /// Returns the ARNs of the ports' target groups.
@@ -238,9 +243,12 @@ impl LoadBalancers for Aws {
     async fn ensure(&self, spec: &LoadBalancerSpec) -> ProviderResult<Vec<Ingress>> {
         let name = base_name(&self.cluster, &spec.service);
         let existing = self.reusable_balancer(&name, spec).await?;
-        if let Some(balancer) = existing.as_ref().filter(|found| !found.security_groups.is_empty()) {
+        if let Some(balancer) = &existing
+            && !balancer.security_groups.is_empty()
+        {
             self.update_access(&name, balancer, spec).await?;
         }
+
         check_ports(&spec.ports)?;
         let settings = Settings::from_spec(spec)?;
         let is_new = existing.is_none();
@@ -248,6 +256,7 @@ impl LoadBalancers for Aws {
             Some(balancer) => balancer,
             None => self.create_balancer(&name, spec, &settings).await?,
         };
+
         let groups = self.ensure_groups(&name, spec, &settings).await?;
         self.ensure_listeners(&balancer.arn, &settings, &groups).await?;
         for old in self.target_groups(&name).await? {
@@ -255,7 +264,8 @@ impl LoadBalancers for Aws {
                 self.delete_target_group(&old.arn).await?;
             }
         }
-        // Last, so that a refusal does not keep ports and targets from being updated.
+
+        // These come last, so that a refusal does not keep ports and targets from being updated.
         for group in &groups {
             self.ensure_attributes("TargetGroup", group, &settings.target_group_attributes).await?;
         }
@@ -264,6 +274,7 @@ impl LoadBalancers for Aws {
             self.ensure_tags(&balancer.arn, &settings.tags).await?;
             self.ensure_subnets(&balancer.arn, &balancer.scheme, &balancer.placement, &settings).await?;
         }
+
         match balancer.hostname.as_str() {
             "" => Err(ProviderError::Transient(format!("load balancer {name} has no DNS name yet"))),
             hostname => Ok(vec![Ingress { ip: None, hostname: Some(hostname.to_owned()) }]),
@@ -273,6 +284,7 @@ impl LoadBalancers for Aws {
     async fn update(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         let name = base_name(&self.cluster, &spec.service);
         let existing = self.target_groups(&name).await?;
+
         for port in &Settings::from_spec(spec)?.ports {
             let wanted = target_group_name(&name, &port.target_protocol, port.port.port);
             let Some(group) = existing.iter().find(|group| group.name == wanted) else {
@@ -291,6 +303,7 @@ impl LoadBalancers for Aws {
         for group in self.target_groups(&name).await? {
             self.delete_target_group(&group.arn).await?;
         }
+
         // Verify the deletion: the finalizer is removed next, and nothing would check again.
         if self.describe_balancers(&name).await?.is_empty() {
             self.delete_security_group(&name).await

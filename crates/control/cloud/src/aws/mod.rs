@@ -86,11 +86,13 @@ impl Aws {
         let mut session = Session::new(&config, environment)?;
         session.discover_region().await?;
         config.region = session.region.clone();
+
         let ec2 = session.ec2(config.ec2_endpoint.as_deref())?;
         let elb = session.elb(config.elb_endpoint.as_deref())?;
         if config.vpc.is_empty() {
             config.vpc = session.discover_vpc().await?;
         }
+
         let client = Client::new(session)?;
         let clock = environment.clock.clone();
         Ok(Self {
@@ -110,13 +112,15 @@ impl Aws {
     }
 
     fn ec2_tags(&self, parameters: Parameters, kind: &str, tags: &[(&str, &str)]) -> Parameters {
-        let owned = self.cluster_tag();
-        let parameters = parameters.with("TagSpecification.1.ResourceType", kind);
-        let all = tags.iter().copied().chain([(owned.as_str(), "owned")]);
-        all.enumerate().fold(parameters, |parameters, (index, (key, value))| {
-            let at = format!("TagSpecification.1.Tag.{}", index + 1);
-            parameters.with(format!("{at}.Key"), key).with(format!("{at}.Value"), value)
-        })
+        let cluster_tag = self.cluster_tag();
+        let all_tags = tags.iter().copied().chain([(cluster_tag.as_str(), "owned")]);
+
+        let mut parameters = parameters.with("TagSpecification.1.ResourceType", kind);
+        for (index, (key, value)) in all_tags.enumerate() {
+            let tag = format!("TagSpecification.1.Tag.{}", index + 1);
+            parameters = parameters.with(format!("{tag}.Key"), key).with(format!("{tag}.Value"), value);
+        }
+        parameters
     }
 }
 
@@ -134,7 +138,7 @@ impl Provider for Aws {
     }
 
     fn routes(&self) -> Option<&dyn Routes> {
-        self.config.route_table.as_ref().map(|_| self as &dyn Routes)
+        if self.config.route_table.is_some() { Some(self) } else { None }
     }
 
     fn volumes(&self) -> Option<&dyn Volumes> {

@@ -22,21 +22,28 @@ impl Profiles {
     pub fn load(environment: &Environment) -> Result<Self, SettingError> {
         let named = environment.var("AWS_PROFILE").or_else(|| environment.var("AWS_DEFAULT_PROFILE"));
         let mut profiles = Self { all: BTreeMap::new(), selected: named.unwrap_or("default").to_owned() };
-        for (section, settings) in parse(&read_profile_file(environment, "AWS_CONFIG_FILE", "config")?) {
-            let name = section.strip_prefix("profile ").map(|name| name.trim().trim_matches('"'));
-            if let Some(name) = name.or((section == "default").then_some("default")) {
-                profiles.all.entry(name.to_owned()).or_default().extend(settings);
-            }
+
+        let config = read_profile_file(environment, "AWS_CONFIG_FILE", "config")?;
+        for (section, settings) in parse(&config) {
+            let name = match section.strip_prefix("profile ") {
+                Some(name) => name.trim().trim_matches('"'),
+                None if section == "default" => "default",
+                None => continue,
+            };
+            profiles.all.entry(name.to_owned()).or_default().extend(settings);
         }
-        for (name, settings) in
-            parse(&read_profile_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials")?)
-        {
+
+        let credentials = read_profile_file(environment, "AWS_SHARED_CREDENTIALS_FILE", "credentials")?;
+        for (name, settings) in parse(&credentials) {
             profiles.all.entry(name).or_default().extend(settings);
         }
-        match named.filter(|name| !profiles.all.contains_key(*name)) {
-            Some(name) => Err(SettingError::new("AWS_PROFILE", format!("there is no profile {name:?}"))),
-            None => Ok(profiles),
+
+        if let Some(name) = named
+            && !profiles.all.contains_key(name)
+        {
+            return Err(SettingError::new("AWS_PROFILE", format!("there is no profile {name:?}")));
         }
+        Ok(profiles)
     }
 
     pub fn get(&self, name: &str) -> Option<&Profile> {
@@ -57,6 +64,7 @@ fn read_profile_file(environment: &Environment, variable: &str, name: &str) -> R
         (Some(_), None) => return Ok(String::new()),
         (None, _) => PathBuf::from(path),
     };
+
     match read_file(&path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(String::new())
@@ -71,6 +79,7 @@ pub fn parse(text: &str) -> BTreeMap<String, Profile> {
     let mut section = None;
     // The indentation of the last setting without a value.
     let mut parent: Option<usize> = None;
+
     for raw in text.trim_start_matches('\u{feff}').lines() {
         let line = raw.trim();
         let indentation = raw.len() - raw.trim_start().len();
@@ -80,6 +89,7 @@ pub fn parse(text: &str) -> BTreeMap<String, Profile> {
         {
             continue;
         }
+
         parent = None;
         if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
             section = Some(sections.entry(name.trim().to_owned()).or_default());

@@ -61,19 +61,27 @@ impl Parameters {
         self
     }
 
+    pub(super) fn with_all(mut self, parameters: &[(&str, String)]) -> Self {
+        for (name, value) in parameters {
+            self = self.with(*name, value);
+        }
+        self
+    }
+
     /// Adds an EC2 filter. Numbers start at 1.
     #[must_use]
     pub fn filter(self, number: usize, name: &str, values: &[&str]) -> Self {
-        let named = self.with(format!("Filter.{number}.Name"), name);
-        values.iter().enumerate().fold(named, |all, (index, value)| {
-            all.with(format!("Filter.{number}.Value.{}", index + 1), *value)
-        })
+        let mut parameters = self.with(format!("Filter.{number}.Name"), name);
+        for (index, value) in values.iter().enumerate() {
+            parameters = parameters.with(format!("Filter.{number}.Value.{}", index + 1), *value);
+        }
+        parameters
     }
 
     fn encode(&self, action: &str, version: &str) -> String {
         let mut body = format!("Action={action}&Version={version}");
         for (name, value) in &self.0 {
-            // Spaces as botocore writes them, because moto encodes a form again to check its signature.
+            // A space becomes `+`, as in botocore, because moto encodes a form again to check its signature.
             body.push_str(&format!("&{}={}", escape(name), escape(value).replace("%20", "+")));
         }
         body
@@ -91,6 +99,7 @@ pub(super) async fn send(
     let request = signed_request(session, endpoint, parameters.encode(action, endpoint.version), credentials)
         .map_err(|error| ProviderError::Permanent(format!("{action}: {error}")))?;
     let response = session.http.send(action, request).await?;
+
     let text = String::from_utf8_lossy(response.body()).into_owned();
     match response.status() {
         StatusCode::OK => Ok(text),
@@ -120,12 +129,13 @@ fn signed_request(
 /// Classifies a response that is not 200.
 fn classify_response(action: &str, status: StatusCode, headers: &HeaderMap, body: &str) -> RequestError {
     let (code, message) = code_and_message(body);
-    // `SignatureDoesNotMatch` quotes the signed headers, and errors become events.
+    // `SignatureDoesNotMatch` quotes the signed headers. Errors become events, so the session token is cut off.
     let message = message.split("x-amz-security-token").next().unwrap_or_default();
     let description = match code.as_str() {
         "" => format!("{action}: {status}"),
         code => printable(&format!("{action}: {code}: {message}")),
     };
+
     let error = match code.as_str() {
         code if THROTTLING_CODES.contains(&code) => throttled(headers, description),
         code if CREDENTIAL_CODES.contains(&code) => ProviderError::Unauthenticated(description),
@@ -150,10 +160,12 @@ fn classify_response(action: &str, status: StatusCode, headers: &HeaderMap, body
 
 /// EC2 and ELB wrap their errors differently.
 fn code_and_message(body: &str) -> (String, String) {
-    let Ok(document) = xml::parse(body) else { return (String::new(), String::new()) };
-    let found = document.descendants().find(|node| node.tag_name().name() == "Error");
-    let field = |name| found.map(|error| xml::text(error, &[name]).to_owned()).unwrap_or_default();
-    (field("Code"), field("Message"))
+    if let Ok(document) = xml::parse(body)
+        && let Some(error) = document.descendants().find(|node| node.tag_name().name() == "Error")
+    {
+        return (xml::text(error, &["Code"]).to_owned(), xml::text(error, &["Message"]).to_owned());
+    }
+    (String::new(), String::new())
 }
 
 #[cfg(test)]

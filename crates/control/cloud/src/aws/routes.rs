@@ -8,15 +8,32 @@ use super::instances::instance_id;
 use super::xml::{items, text};
 use crate::provider::{ProviderError, ProviderResult, Route, Routes};
 
+/// The routes of a page of route tables that lead to instances.
+fn parse_routes(page: roxmltree::Node<'_, '_>) -> Vec<Route> {
+    let mut routes = Vec::new();
+    for table in items(page, &["routeTableSet"]) {
+        for route in items(table, &["routeSet"]) {
+            let instance = text(route, &["instanceId"]);
+            if !instance.starts_with("i-") {
+                continue;
+            }
+
+            routes.push(Route {
+                // The zone is left out: only the instance is compared.
+                provider_id: format!("aws:///{instance}"),
+                cidr: text(route, &["destinationCidrBlock"]).to_owned(),
+                blackhole: text(route, &["state"]) == "blackhole",
+            });
+        }
+    }
+    routes
+}
+
 impl Aws {
     fn route_table_id(&self) -> ProviderResult<&str> {
-        let table = self.config.route_table.as_deref();
-        table.ok_or_else(|| {
-            ProviderError::Permanent(
-                "--cloud-config has no routeTable; set one, or pass --configure-cloud-routes=false"
-                    .to_owned(),
-            )
-        })
+        const MISSING: &str =
+            "--cloud-config has no routeTable; set one, or pass --configure-cloud-routes=false";
+        self.config.route_table.as_deref().ok_or_else(|| ProviderError::Permanent(MISSING.to_owned()))
     }
 
     /// Disables the source/destination check, so that the instance can forward pod traffic.
@@ -32,26 +49,14 @@ impl Aws {
 impl Routes for Aws {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
         let parameters = Parameters::default().with("RouteTableId.1", self.route_table_id()?);
-        let tables =
-            self.client.list_pages(&self.ec2, "DescribeRouteTables", parameters, Pagination::EC2, |page| {
-                let tables = items(page, &["routeTableSet"]);
-                let routes = tables.into_iter().flat_map(|table| items(table, &["routeSet"]));
-                let to_machines = routes.filter(|route| text(*route, &["instanceId"]).starts_with("i-"));
-                to_machines
-                    .map(|route| Route {
-                        // The zone is left out: only the machine counts.
-                        provider_id: format!("aws:///{}", text(route, &["instanceId"])),
-                        cidr: text(route, &["destinationCidrBlock"]).to_owned(),
-                        blackhole: text(route, &["state"]) == "blackhole",
-                    })
-                    .collect()
-            });
-        Ok(tables.await?)
+        let action = "DescribeRouteTables";
+        Ok(self.client.list_pages(&self.ec2, action, parameters, Pagination::EC2, parse_routes).await?)
     }
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
         let instance = instance_id(&route.provider_id)?;
         self.disable_source_dest_check(instance).await?;
+
         let parameters = Parameters::default()
             .with("RouteTableId", self.route_table_id()?)
             .with("DestinationCidrBlock", &route.cidr)
@@ -70,10 +75,6 @@ impl Routes for Aws {
         let parameters = Parameters::default()
             .with("RouteTableId", self.route_table_id()?)
             .with("DestinationCidrBlock", &route.cidr);
-        match self.client.call(&self.ec2, "DeleteRoute", &parameters).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.code == "InvalidRoute.NotFound" => Ok(()),
-            Err(failure) => Err(failure.into()),
-        }
+        self.client.delete(&self.ec2, "DeleteRoute", &parameters, "InvalidRoute.NotFound").await
     }
 }

@@ -28,13 +28,20 @@ fn parse_security_group(group: Node<'_, '_>) -> SecurityGroup {
     let mut rules = BTreeSet::new();
     for permission in items(group, &["ipPermissions"]) {
         let port = |name| text(permission, &[name]).parse::<i32>().ok();
-        rules.extend(items(permission, &["ipRanges"]).into_iter().map(|range| IngressRule {
-            protocol: text(permission, &["ipProtocol"]).to_owned(),
-            ports: port("fromPort").zip(port("toPort")),
-            range: text(range, &["cidrIp"]).to_owned(),
-        }));
+        let ports = port("fromPort").zip(port("toPort"));
+        for range in items(permission, &["ipRanges"]) {
+            rules.insert(IngressRule {
+                protocol: text(permission, &["ipProtocol"]).to_owned(),
+                ports,
+                range: text(range, &["cidrIp"]).to_owned(),
+            });
+        }
     }
     SecurityGroup { id: text(group, &["groupId"]).to_owned(), rules }
+}
+
+fn parse_security_groups(page: Node<'_, '_>) -> Vec<SecurityGroup> {
+    items(page, &["securityGroupInfo"]).into_iter().map(parse_security_group).collect()
 }
 
 fn desired_rules(spec: &LoadBalancerSpec) -> BTreeSet<IngressRule> {
@@ -56,14 +63,9 @@ impl Aws {
             .filter(1, "vpc-id", &[&self.config.vpc])
             .filter(2, "group-name", &[name])
             .filter(3, "tag-key", &[&self.cluster_tag()]);
-        let groups = self.client.list_pages(
-            &self.ec2,
-            "DescribeSecurityGroups",
-            parameters,
-            Pagination::EC2,
-            |page| items(page, &["securityGroupInfo"]).into_iter().map(parse_security_group).collect(),
-        );
-        groups.await
+
+        let action = "DescribeSecurityGroups";
+        self.client.list_pages(&self.ec2, action, parameters, Pagination::EC2, parse_security_groups).await
     }
 
     /// Finds or creates the group, and revokes the rules that the Service does not need.
@@ -75,6 +77,7 @@ impl Aws {
         let Some(group) = self.security_groups(name).await?.pop() else {
             return self.create_security_group(name, spec).await;
         };
+
         let desired = desired_rules(spec);
         let stale = group.rules.difference(&desired).collect();
         self.change_rules("RevokeSecurityGroupIngress", &group.id, stale).await?;
@@ -103,6 +106,7 @@ impl Aws {
             .with("VpcId", &self.config.vpc);
         let parameters =
             self.ec2_tags(parameters, "security-group", &[("kubernetes.io/service-name", &service)]);
+
         let response = self.client.create(&self.ec2, "CreateSecurityGroup", &parameters).await;
         let response = response.map_err(retry_if_stale)?;
         let group = parse_security_group(parse(&response)?.root_element());
@@ -118,6 +122,7 @@ impl Aws {
         if rules.is_empty() {
             return Ok(());
         }
+
         let mut parameters = Parameters::default().with("GroupId", group);
         for (rule, number) in rules.iter().zip(1..) {
             let key = |name: &str| format!("IpPermissions.{number}.{name}");
@@ -129,6 +134,7 @@ impl Aws {
                     parameters.with(key("FromPort"), from.to_string()).with(key("ToPort"), to.to_string());
             }
         }
+
         self.client.call(&self.ec2, action, &parameters).await.map(drop).map_err(retry_if_stale)
     }
 
@@ -142,12 +148,12 @@ impl Aws {
             }
             groups => groups?,
         };
+
         for group in groups {
             let parameters = Parameters::default().with("GroupId", group.id);
-            match self.client.call(&self.ec2, "DeleteSecurityGroup", &parameters).await {
-                Err(failure) if failure.code != "InvalidGroup.NotFound" => return Err(failure.into()),
-                Ok(_) | Err(_) => {}
-            }
+            self.client
+                .delete(&self.ec2, "DeleteSecurityGroup", &parameters, "InvalidGroup.NotFound")
+                .await?;
         }
         Ok(())
     }

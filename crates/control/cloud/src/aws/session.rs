@@ -49,25 +49,20 @@ impl Session {
             }
             profiles => profiles?,
         };
+
         let setting = |variable, key| environment.var(variable).or_else(|| profiles.setting(key));
-        let region = Some(config.region.as_str()).filter(|region| !region.is_empty());
-        let region = region.or(environment.var("AWS_REGION")).or(setting("AWS_DEFAULT_REGION", "region"));
+        let region = match config.region.as_str() {
+            "" => environment.var("AWS_REGION").or(setting("AWS_DEFAULT_REGION", "region")),
+            configured => Some(configured),
+        };
         let ca_bundle = config.ca_bundle.as_deref().or(setting("AWS_CA_BUNDLE", "ca_bundle").map(Path::new));
-        let mode = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", "ec2_metadata_service_endpoint_mode");
-        let is_ipv6 = mode.is_some_and(|mode| mode.eq_ignore_ascii_case("ipv6"));
-        let metadata = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT", "ec2_metadata_service_endpoint");
-        let metadata = validate_endpoint(
-            "metadataEndpoint",
-            config.metadata_endpoint.as_deref().or(metadata),
-            if is_ipv6 { "http://[fd00:ec2::254]" } else { "http://169.254.169.254" },
-        )?;
-        let disabled = environment.var("AWS_EC2_METADATA_DISABLED");
-        let is_disabled = disabled.is_some_and(|value| value.eq_ignore_ascii_case("true"));
+        let metadata_endpoint = metadata_endpoint(config, environment, &profiles)?;
+
         Ok(Self {
             environment: environment.clone(),
             http: HttpClient::new(ca_bundle)?,
-            region: valid_region(region.unwrap_or_default())?,
-            metadata_endpoint: (!is_disabled).then_some(metadata),
+            region: validate_region(region.unwrap_or_default())?,
+            metadata_endpoint,
             sts_endpoint: config.sts_endpoint.clone(),
             profiles,
         })
@@ -76,11 +71,9 @@ impl Session {
     /// Takes the instance's region, unless one is set.
     pub(super) async fn discover_region(&mut self) -> Result<(), SettingError> {
         if self.region.is_empty() {
-            let region = self
-                .read_metadata("placement/region")
-                .await
-                .map_err(|error| discovery_error("region", &error))?;
-            self.region = valid_region(&region)?;
+            let response = self.read_metadata("placement/region").await;
+            let region = response.map_err(|error| discovery_error("region", &error))?;
+            self.region = validate_region(&region)?;
         }
         Ok(())
     }
@@ -123,6 +116,7 @@ impl Session {
             .or(self.environment.var("AWS_ENDPOINT_URL"))
             .or(self.profiles.setting("endpoint_url"));
         let default = format!("https://{service}.{}.{}", self.region, dns_suffix(&self.region));
+
         let uri = format!("{}/", validate_endpoint(field, configured, &default)?).parse();
         Ok(Endpoint { uri: uri.map_err(|error| SettingError::new(field, error))?, service, version })
     }
@@ -136,9 +130,11 @@ impl Session {
         let Some(base) = &self.metadata_endpoint else {
             return Err(ProviderError::Permanent("AWS_EC2_METADATA_DISABLED is set".to_owned()));
         };
+
         let lifetime = ("x-aws-ec2-metadata-token-ttl-seconds", "60");
         let token =
             self.local_request(Method::PUT, &format!("{base}/latest/api/token"), Some(lifetime)).await?;
+
         let url = format!("{base}/latest/meta-data/{path}");
         self.local_request(Method::GET, &url, Some(("x-aws-ec2-metadata-token", token.as_str()))).await
     }
@@ -151,22 +147,47 @@ impl Session {
         header: Option<(&str, &str)>,
     ) -> ProviderResult<String> {
         let attempt = || async {
-            let mut request = Request::builder().method(method.clone()).uri(url);
+            let mut builder = Request::builder().method(method.clone()).uri(url);
             if let Some((name, value)) = header {
-                request = request.header(name, value);
+                builder = builder.header(name, value);
             }
-            let request = request.body(Bytes::new());
-            let request =
-                request.map_err(|error| ProviderError::Permanent(format!("metadata service: {error}")))?;
+            let request = builder
+                .body(Bytes::new())
+                .map_err(|error| ProviderError::Permanent(format!("metadata service: {error}")))?;
+
             let response = self.http.send_within("metadata service", request, METADATA_TIMEOUT).await?;
             let text = String::from_utf8_lossy(response.body()).trim().to_owned();
             if response.status() == StatusCode::OK && !text.is_empty() {
                 return Ok(text);
             }
+
             let message = format!("{method} {url}: {} without a value", response.status());
             Err(RequestError::from(classify(response.status(), response.headers(), message)))
         };
+
         Ok(retry(&self.environment.entropy, true, attempt).await?)
+    }
+}
+
+/// `None` if the metadata service is disabled. The endpoint is validated even then.
+fn metadata_endpoint(
+    config: &AwsConfig,
+    environment: &Environment,
+    profiles: &Profiles,
+) -> Result<Option<String>, SettingError> {
+    let setting = |variable, key| environment.var(variable).or_else(|| profiles.setting(key));
+
+    let mode = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE", "ec2_metadata_service_endpoint_mode");
+    let is_ipv6 = mode.is_some_and(|mode| mode.eq_ignore_ascii_case("ipv6"));
+    let default = if is_ipv6 { "http://[fd00:ec2::254]" } else { "http://169.254.169.254" };
+
+    let inherited = setting("AWS_EC2_METADATA_SERVICE_ENDPOINT", "ec2_metadata_service_endpoint");
+    let configured = config.metadata_endpoint.as_deref().or(inherited);
+    let endpoint = validate_endpoint("metadataEndpoint", configured, default)?;
+
+    match environment.var("AWS_EC2_METADATA_DISABLED") {
+        Some(value) if value.eq_ignore_ascii_case("true") => Ok(None),
+        _ => Ok(Some(endpoint)),
     }
 }
 
@@ -175,7 +196,7 @@ fn discovery_error(field: &str, error: &ProviderError) -> SettingError {
 }
 
 /// The region becomes part of host names.
-fn valid_region(region: &str) -> Result<String, SettingError> {
+fn validate_region(region: &str) -> Result<String, SettingError> {
     if region.len() < 64 && region.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-') {
         return Ok(region.to_owned());
     }

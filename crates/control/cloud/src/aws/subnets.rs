@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use roxmltree::Node;
 
 use super::Aws;
-use super::annotations::{Settings, invalid_annotation};
+use super::annotations::{FixedAddresses, Settings, invalid_annotation};
 use super::client::{Pagination, Parameters};
 use super::exposure::INTERNAL;
 use super::xml::{items, tag, text};
@@ -19,9 +19,8 @@ pub(super) fn read_placement(balancer: Node<'_, '_>) -> Placement {
     for zone in items(balancer, &["AvailabilityZones"]) {
         let values = placement.entry(text(zone, &["SubnetId"]).to_owned()).or_default();
         for address in items(zone, &["LoadBalancerAddresses"]) {
-            values.extend(
-                ["AllocationId", "PrivateIPv4Address"].map(|field| text(address, &[field]).to_owned()),
-            );
+            values.push(text(address, &["AllocationId"]).to_owned());
+            values.push(text(address, &["PrivateIPv4Address"]).to_owned());
         }
     }
     placement
@@ -33,21 +32,35 @@ pub(super) fn with_subnets(
     subnets: &[String],
     settings: &Settings,
 ) -> ProviderResult<Parameters> {
-    if settings.addresses.as_ref().is_some_and(|(_, addresses)| addresses.len() != subnets.len()) {
+    if settings.addresses.as_ref().is_some_and(|addresses| addresses.values.len() != subnets.len()) {
         let what =
             format!("or private-ipv4-addresses needs one entry for each subnet: {}", subnets.join(", "));
         return Err(invalid_annotation("eip-allocations", &what));
     }
+
     for (index, subnet) in subnets.iter().enumerate() {
         let number = index + 1;
         parameters = match &settings.addresses {
             None => parameters.with(format!("Subnets.member.{number}"), subnet),
-            Some((field, addresses)) => parameters
+            Some(FixedAddresses { field, values }) => parameters
                 .with(format!("SubnetMappings.member.{number}.SubnetId"), subnet)
-                .with(format!("SubnetMappings.member.{number}.{field}"), &addresses[index]),
+                .with(format!("SubnetMappings.member.{number}.{field}"), &values[index]),
         };
     }
     Ok(parameters)
+}
+
+/// Whether a load balancer has exactly these subnets, with the Service's address in each.
+fn has_subnets(current: &Placement, subnets: &[String], settings: &Settings) -> bool {
+    for (index, subnet) in subnets.iter().enumerate() {
+        let Some(held) = current.get(subnet) else { return false };
+        if let Some(addresses) = &settings.addresses
+            && !held.contains(&addresses.values[index])
+        {
+            return false;
+        }
+    }
+    current.len() == subnets.len()
 }
 
 struct Subnet {
@@ -56,23 +69,24 @@ struct Subnet {
     name: String,
 }
 
+fn parse_subnets(page: Node<'_, '_>) -> Vec<Subnet> {
+    let subnets = items(page, &["subnetSet"]).into_iter().map(|subnet| Subnet {
+        id: text(subnet, &["subnetId"]).to_owned(),
+        zone: text(subnet, &["availabilityZone"]).to_owned(),
+        name: tag(subnet, "Name").unwrap_or_default().to_owned(),
+    });
+    subnets.collect()
+}
+
 impl Aws {
     async fn describe_subnets(&self, filter: &str, values: &[&str]) -> ProviderResult<Vec<Subnet>> {
         let parameters =
             Parameters::default().filter(1, "vpc-id", &[&self.config.vpc]).filter(2, filter, values);
-        let found =
-            self.client.list_pages(&self.ec2, "DescribeSubnets", parameters, Pagination::EC2, |page| {
-                let read = |subnet| Subnet {
-                    id: text(subnet, &["subnetId"]).to_owned(),
-                    zone: text(subnet, &["availabilityZone"]).to_owned(),
-                    name: tag(subnet, "Name").unwrap_or_default().to_owned(),
-                };
-                items(page, &["subnetSet"]).into_iter().map(read).collect()
-            });
-        Ok(found.await?)
+        let action = "DescribeSubnets";
+        Ok(self.client.list_pages(&self.ec2, action, parameters, Pagination::EC2, parse_subnets).await?)
     }
 
-    /// Those of the annotation or of the configuration, in their order, or else a tagged one for each zone.
+    /// The subnets of the annotation or of the configuration, in their order, or else a tagged one for each zone.
     pub(super) async fn choose_subnets(
         &self,
         scheme: &str,
@@ -84,12 +98,16 @@ impl Aws {
         if !self.config.subnets.is_empty() {
             return Ok(self.config.subnets.clone());
         }
+
         let role = format!("kubernetes.io/role/{}", if scheme == INTERNAL { "internal-elb" } else { "elb" });
         let mut by_zone: BTreeMap<String, String> = BTreeMap::new();
         for Subnet { id, zone, .. } in self.describe_subnets("tag-key", &[&role]).await? {
-            let chosen = by_zone.entry(zone).or_insert_with(|| id.clone());
-            *chosen = id.min(chosen.clone());
+            // The lowest ID wins, so that the choice does not depend on the order of the response.
+            if by_zone.get(&zone).is_none_or(|chosen| id < *chosen) {
+                by_zone.insert(zone, id);
+            }
         }
+
         if by_zone.is_empty() {
             return Err(ProviderError::Permanent(format!(
                 "no subnet of {} is tagged {role}",
@@ -104,18 +122,22 @@ impl Aws {
         let names: Vec<&str> = entries.iter().map(String::as_str).filter(|entry| !is_id(entry)).collect();
         let found =
             if names.is_empty() { Vec::new() } else { self.describe_subnets("tag:Name", &names).await? };
-        let resolve = |entry: &String| {
-            let named: Vec<&Subnet> = found.iter().filter(|subnet| subnet.name == *entry).collect();
-            match named[..] {
-                _ if is_id(entry) => Ok(entry.clone()),
-                [only] => Ok(only.id.clone()),
-                _ => Err(invalid_annotation(
-                    "subnets",
-                    &format!("has {entry:?}, the name of {} subnets", named.len()),
-                )),
+
+        let mut ids = Vec::new();
+        for entry in entries {
+            if is_id(entry) {
+                ids.push(entry.clone());
+                continue;
             }
-        };
-        entries.iter().map(resolve).collect()
+
+            let named: Vec<&Subnet> = found.iter().filter(|subnet| subnet.name == *entry).collect();
+            let [only] = named[..] else {
+                let problem = format!("has {entry:?}, the name of {} subnets", named.len());
+                return Err(invalid_annotation("subnets", &problem));
+            };
+            ids.push(only.id.clone());
+        }
+        Ok(ids)
     }
 
     /// Applies changed annotations to an existing load balancer. Without them, it keeps its subnets.
@@ -129,14 +151,11 @@ impl Aws {
         if settings.subnets.is_empty() && settings.addresses.is_none() {
             return Ok(());
         }
+
         let subnets = self.choose_subnets(scheme, settings).await?;
         let parameters =
             with_subnets(Parameters::default().with("LoadBalancerArn", arn), &subnets, settings)?;
-        let is_placed = |(index, subnet): (usize, &String)| {
-            let address = settings.addresses.as_ref().map(|(_, addresses)| &addresses[index]);
-            current.get(subnet).is_some_and(|held| address.is_none_or(|address| held.contains(address)))
-        };
-        if current.len() != subnets.len() || !subnets.iter().enumerate().all(is_placed) {
+        if !has_subnets(current, &subnets, settings) {
             self.client.call(&self.elb, "SetSubnets", &parameters).await?;
         }
         Ok(())

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use small_code::CollectBTree;
-
 use super::Aws;
 use super::annotations::{DEFAULT_SUCCESS_CODES, PortSettings, Settings};
 use super::client::{Parameters, call_and_read};
@@ -24,6 +22,12 @@ pub(super) struct TargetGroup {
     fields: Vec<(String, String)>,
 }
 
+impl TargetGroup {
+    fn has_field(&self, name: &str, value: &str) -> bool {
+        self.fields.iter().any(|(own_name, own_value)| own_name == name && own_value == value)
+    }
+}
+
 /// A member of a target group: an instance and its node port.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Target {
@@ -42,16 +46,36 @@ pub(super) fn target_group_name(base: &str, protocol: &str, port: u16) -> String
 }
 
 fn parse_target_group(node: roxmltree::Node<'_, '_>) -> TargetGroup {
-    let field =
-        |child: roxmltree::Node<'_, '_>| (child.tag_name().name().to_owned(), text(child, &[]).to_owned());
-    let mut fields: Vec<_> = node.children().map(field).collect();
-    let codes = Some(text(node, &["Matcher", "HttpCode"])).filter(|codes| !codes.is_empty());
-    fields.push(("Matcher.HttpCode".to_owned(), codes.unwrap_or(DEFAULT_SUCCESS_CODES).to_owned()));
+    let mut fields = Vec::new();
+    for child in node.children() {
+        fields.push((child.tag_name().name().to_owned(), text(child, &[]).to_owned()));
+    }
+
+    let success_codes = match text(node, &["Matcher", "HttpCode"]) {
+        "" => DEFAULT_SUCCESS_CODES,
+        codes => codes,
+    };
+    fields.push(("Matcher.HttpCode".to_owned(), success_codes.to_owned()));
+
     TargetGroup {
         arn: text(node, &["TargetGroupArn"]).to_owned(),
         name: text(node, &["TargetGroupName"]).to_owned(),
         fields,
     }
+}
+
+/// The targets in a response to `DescribeTargetHealth`, except those that are being deregistered.
+fn parse_targets(root: roxmltree::Node<'_, '_>) -> BTreeSet<Target> {
+    let mut targets = BTreeSet::new();
+    for description in items(root, &["DescribeTargetHealthResult", "TargetHealthDescriptions"]) {
+        if text(description, &["TargetHealth", "State"]) != "draining" {
+            targets.insert(Target {
+                id: text(description, &["Target", "Id"]).to_owned(),
+                port: text(description, &["Target", "Port"]).parse().unwrap_or(0),
+            });
+        }
+    }
+    targets
 }
 
 impl Aws {
@@ -74,22 +98,18 @@ impl Aws {
         port: &PortSettings,
     ) -> ProviderResult<String> {
         let name = target_group_name(base, &port.target_protocol, port.port.port);
-        let check =
-            port.health_check.iter().fold(Parameters::default(), |all, (key, value)| all.with(*key, value));
+        let health_check = Parameters::default().with_all(&port.health_check);
+
         if let Some(found) = existing.iter().find(|group| group.name == name) {
-            if !port
-                .health_check
-                .iter()
-                .all(|(key, value)| found.fields.contains(&((*key).to_owned(), value.clone())))
-            {
-                self.client
-                    .call(&self.elb, "ModifyTargetGroup", &check.with("TargetGroupArn", &found.arn))
-                    .await?;
+            if !port.health_check.iter().all(|(key, value)| found.has_field(key, value)) {
+                let parameters = health_check.with("TargetGroupArn", &found.arn);
+                self.client.call(&self.elb, "ModifyTargetGroup", &parameters).await?;
             }
             self.ensure_tags(&found.arn, &settings.tags).await?;
             return Ok(found.arn.clone());
         }
-        let parameters = check
+
+        let parameters = health_check
             .with("Name", name)
             .with("Protocol", &port.target_protocol)
             .with("Port", port.port.node_port.to_string())
@@ -97,26 +117,21 @@ impl Aws {
             .with("TargetType", "instance");
         let parameters = self.elb_tags(parameters, service, settings);
         let response = self.client.create(&self.elb, "CreateTargetGroup", &parameters).await?;
+
         let document = super::xml::parse(&response)?;
         let created = items(document.root_element(), &["CreateTargetGroupResult", "TargetGroups"]);
-        created
-            .into_iter()
-            .next()
-            .map(|group| parse_target_group(group).arn)
-            .filter(|arn| !arn.is_empty())
-            .ok_or_else(|| {
-                ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned())
-            })
+        match created.first().map(|group| parse_target_group(*group).arn) {
+            Some(arn) if !arn.is_empty() => Ok(arn),
+            _ => {
+                Err(ProviderError::Transient("CreateTargetGroup: no target group in the response".to_owned()))
+            }
+        }
     }
 
     /// Succeeds only if the group is gone. One that is in use is retried.
     pub(super) async fn delete_target_group(&self, arn: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("TargetGroupArn", arn);
-        match self.client.call(&self.elb, "DeleteTargetGroup", &parameters).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.code == "TargetGroupNotFound" => Ok(()),
-            Err(failure) => Err(failure.into()),
-        }
+        self.client.delete(&self.elb, "DeleteTargetGroup", &parameters, "TargetGroupNotFound").await
     }
 
     /// Registers and deregisters nodes. Nodes that the cloud does not know yet come with a later update.
@@ -138,22 +153,14 @@ impl Aws {
                 }
             }
         }
+
         let parameters = Parameters::default().with("TargetGroupArn", group);
-        let existing: BTreeSet<Target> =
-            call_and_read(&self.client, &self.elb, "DescribeTargetHealth", &parameters, |root| {
-                let all = items(root, &["DescribeTargetHealthResult", "TargetHealthDescriptions"]);
-                let stays = |description: &roxmltree::Node<'_, '_>| {
-                    text(*description, &["TargetHealth", "State"]) != "draining"
-                };
-                let target = |description| {
-                    let port = text(description, &["Target", "Port"]).parse().unwrap_or(0);
-                    Target { id: text(description, &["Target", "Id"]).to_owned(), port }
-                };
-                all.into_iter().filter(stays).map(target).collect_btree()
-            })
-            .await?;
+        let existing =
+            call_and_read(&self.client, &self.elb, "DescribeTargetHealth", &parameters, parse_targets)
+                .await?;
         let new: Vec<_> = wanted.difference(&existing).collect();
         let old: Vec<_> = existing.difference(&wanted).collect();
+
         // Register first, so that the load balancer is never without targets.
         match self.change_targets("RegisterTargets", group, &new).await {
             Err(failure) if failure.code == "InvalidTarget" => self.register_running(group, &new).await?,

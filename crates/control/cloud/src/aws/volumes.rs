@@ -34,11 +34,15 @@ struct Attachment {
     state: String,
 }
 
+fn parse_attachment(node: Node<'_, '_>) -> Attachment {
+    Attachment {
+        instance_id: text(node, &["instanceId"]).to_owned(),
+        device: text(node, &["device"]).to_owned(),
+        state: text(node, &["status"]).to_owned(),
+    }
+}
+
 fn parse_volume(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
-    let attachment = |node| {
-        let field = |name: &str| text(node, &[name]).to_owned();
-        Attachment { instance_id: field("instanceId"), device: field("device"), state: field("status") }
-    };
     EbsVolume {
         volume: Volume {
             handle: text(node, &["volumeId"]).to_owned(),
@@ -49,7 +53,7 @@ fn parse_volume(node: Node<'_, '_>, cluster_tag: &str) -> EbsVolume {
         owned: tag(node, cluster_tag).is_some(),
         is_encrypted_from_blank: text(node, &["encrypted"]) == "true"
             && text(node, &["snapshotId"]).is_empty(),
-        attachments: items(node, &["attachmentSet"]).into_iter().map(attachment).collect(),
+        attachments: items(node, &["attachmentSet"]).into_iter().map(parse_attachment).collect(),
     }
 }
 
@@ -58,12 +62,14 @@ fn free_device(taken: &[String]) -> Option<String> {
     let short = ('f'..='p').map(|letter| format!("/dev/sd{letter}"));
     let long =
         ('b'..='c').flat_map(|first| ('a'..='z').map(move |second| format!("/dev/xvd{first}{second}")));
-    // `/dev/sdf` and `/dev/xvdf` are one device to a machine.
-    let plain = |name: &str| {
-        name.trim_start_matches("/dev/").trim_start_matches("sd").trim_start_matches("xvd").to_owned()
-    };
-    let taken: Vec<String> = taken.iter().map(|name| plain(name)).collect();
-    short.chain(long).find(|name| !taken.contains(&plain(name)))
+
+    let taken: Vec<&str> = taken.iter().map(|name| device_letters(name)).collect();
+    short.chain(long).find(|name| !taken.contains(&device_letters(name)))
+}
+
+/// `/dev/sdf` and `/dev/xvdf` are one device to an instance.
+fn device_letters(name: &str) -> &str {
+    name.trim_start_matches("/dev/").trim_start_matches("sd").trim_start_matches("xvd")
 }
 
 impl Aws {
@@ -73,6 +79,7 @@ impl Aws {
             self.client.list_pages(&self.ec2, "DescribeVolumes", parameters, Pagination::EC2, |page| {
                 items(page, &["volumeSet"]).into_iter().map(|node| parse_volume(node, &owned)).collect()
             });
+
         match found.await {
             Ok(found) => Ok(found),
             Err(failure) if failure.code == "InvalidVolume.NotFound" => Ok(Vec::new()),
@@ -80,33 +87,27 @@ impl Aws {
         }
     }
 
-    async fn by_name(&self, name: &str) -> ProviderResult<Vec<EbsVolume>> {
-        let mut found = self
-            .describe_volumes(Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]))
-            .await?;
+    async fn find_volumes_by_name(&self, name: &str) -> ProviderResult<Vec<EbsVolume>> {
+        let parameters = Parameters::default().filter(1, &format!("tag:{VOLUME_NAME_TAG}"), &[name]);
+        let mut found = self.describe_volumes(parameters).await?;
         found.retain(|ebs| ebs.owned && !matches!(ebs.state.as_str(), "deleting" | "deleted"));
         Ok(found)
     }
 
     /// A volume counts as missing only after two lookups, because nothing would look for it again.
-    async fn by_handle(&self, handle: &str) -> ProviderResult<Option<EbsVolume>> {
+    async fn find_volume(&self, handle: &str) -> ProviderResult<Option<EbsVolume>> {
         for _ in 0..2 {
             let found = self.describe_volumes(Parameters::default().with("VolumeId.1", handle)).await?;
-            let found = found.into_iter().find(|ebs| ebs.volume.handle == handle);
-            if found.is_some() {
-                return Ok(found);
+            if let Some(volume) = found.into_iter().find(|ebs| ebs.volume.handle == handle) {
+                return Ok(Some(volume));
             }
         }
         Ok(None)
     }
 
-    async fn remove(&self, handle: &str) -> ProviderResult<()> {
+    async fn delete_volume(&self, handle: &str) -> ProviderResult<()> {
         let parameters = Parameters::default().with("VolumeId", handle);
-        match self.client.call(&self.ec2, "DeleteVolume", &parameters).await {
-            Ok(_) => Ok(()),
-            Err(failure) if failure.code == "InvalidVolume.NotFound" => Ok(()),
-            Err(failure) => Err(failure.into()),
-        }
+        self.client.delete(&self.ec2, "DeleteVolume", &parameters, "InvalidVolume.NotFound").await
     }
 
     /// The requested zone, or else the configured default.
@@ -125,6 +126,7 @@ impl Aws {
             .with("Size", spec.gibibytes.to_string())
             .with("VolumeType", kind)
             .with("ClientToken", &spec.name);
+
         for (name, value) in &spec.parameters {
             parameters = match name.as_str() {
                 "iops" => parameters.with("Iops", value),
@@ -139,6 +141,7 @@ impl Aws {
                 }
             };
         }
+
         let claim = spec.claim.to_string();
         let tags =
             [(VOLUME_NAME_TAG, spec.name.as_str()), ("Name", &spec.name), ("kubernetes.io/claim", &claim)];
@@ -166,13 +169,12 @@ impl Volumes for Aws {
     }
 
     async fn blank_reads_as_noise(&self, handle: &str) -> ProviderResult<bool> {
-        Ok(self.by_handle(handle).await?.is_some_and(|found| found.owned && found.is_encrypted_from_blank))
+        Ok(self.find_volume(handle).await?.is_some_and(|found| found.owned && found.is_encrypted_from_blank))
     }
 
     async fn create(&self, spec: &VolumeSpec) -> ProviderResult<Progress<Volume>> {
         let creation = self.create_volume_parameters(spec)?;
-        let mut found = self.by_name(&spec.name).await?;
-        if let Some(found) = found.pop() {
+        if let Some(found) = self.find_volumes_by_name(&spec.name).await?.pop() {
             if found.volume.gibibytes < spec.gibibytes {
                 let handle = &found.volume.handle;
                 let size = found.volume.gibibytes;
@@ -181,11 +183,12 @@ impl Volumes for Aws {
             }
             return volume_progress(found);
         }
-        let owned = self.cluster_tag();
+
+        let cluster_tag = self.cluster_tag();
         let created = call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| {
-            parse_volume(root, &owned)
-        });
-        let created = created.await?;
+            parse_volume(root, &cluster_tag)
+        })
+        .await?;
         match created.volume.handle.as_str() {
             "" => Err(ProviderError::Transient("CreateVolume: no volume in the response".to_owned())),
             _ => volume_progress(created),
@@ -193,36 +196,38 @@ impl Volumes for Aws {
     }
 
     async fn delete(&self, handle: &str) -> ProviderResult<()> {
-        let Some(found) = self.by_handle(handle).await? else { return Ok(()) };
+        let Some(found) = self.find_volume(handle).await? else { return Ok(()) };
         if !found.owned {
             return Err(ProviderError::Permanent(format!(
                 "refusing to delete volume {handle}: it lacks this cluster's tag {}",
                 self.cluster_tag()
             )));
         }
-        self.remove(handle).await
+        self.delete_volume(handle).await
     }
 
     async fn delete_by_name(&self, name: &str) -> ProviderResult<()> {
-        let mut all = self.by_name(name).await?;
+        let mut all = self.find_volumes_by_name(name).await?;
         if all.is_empty() {
             // An empty result is confirmed by a second lookup.
-            all = self.by_name(name).await?;
+            all = self.find_volumes_by_name(name).await?;
         }
+
         for found in all {
-            self.remove(&found.volume.handle).await?;
+            self.delete_volume(&found.volume.handle).await?;
         }
         Ok(())
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        let Some(found) = self.by_handle(handle).await? else {
+        let Some(found) = self.find_volume(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
         let _attaching = self.attaching.lock().await;
         let Some(instance) = self.find_instance(node).await? else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
+
         if let Some(attachment) = found.attachments.iter().find(|attachment| attachment.state != "detached") {
             let Attachment { instance_id, device, state } = attachment;
             return match state.as_str() {
@@ -231,6 +236,7 @@ impl Volumes for Aws {
                 _ => Err(ProviderError::Transient(format!("volume {handle} is {state} at {instance_id}"))),
             };
         }
+
         if found.volume.zone != instance.zone {
             let message = format!(
                 "volume {handle} is in {} and node {} in {}",
@@ -244,6 +250,7 @@ impl Volumes for Aws {
                 node.name
             )));
         };
+
         let parameters = Parameters::default()
             .with("VolumeId", handle)
             .with("InstanceId", &instance.id)
@@ -260,7 +267,7 @@ impl Volumes for Aws {
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
-        let Some(found) = self.by_handle(handle).await? else { return Ok(Progress::Done(())) };
+        let Some(found) = self.find_volume(handle).await? else { return Ok(Progress::Done(())) };
         let id = match &node.provider_id {
             Some(provider_id) => instance_id(provider_id)?.to_owned(),
             None => match self.find_instance(node).await? {
@@ -268,25 +275,21 @@ impl Volumes for Aws {
                 None => return Ok(Progress::Done(())),
             },
         };
-        match found
-            .attachments
-            .iter()
-            .find(|attachment| attachment.instance_id == id && attachment.state != "detached")
-        {
+
+        let mut active = found.attachments.iter().filter(|attachment| attachment.state != "detached");
+        match active.find(|attachment| attachment.instance_id == id) {
             None => return Ok(Progress::Done(())),
             Some(attachment) if attachment.state == "detaching" => return Ok(Progress::Pending),
             Some(_) => {}
         }
+
         let parameters = Parameters::default().with("VolumeId", handle).with("InstanceId", &id);
-        match self.client.call(&self.ec2, "DetachVolume", &parameters).await {
-            Ok(_) => Ok(Progress::Pending),
-            Err(failure) if failure.code == "InvalidAttachment.NotFound" => Ok(Progress::Pending),
-            Err(failure) => Err(failure.into()),
-        }
+        self.client.delete(&self.ec2, "DetachVolume", &parameters, "InvalidAttachment.NotFound").await?;
+        Ok(Progress::Pending)
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
-        let Some(found) = self.by_handle(handle).await? else {
+        let Some(found) = self.find_volume(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
 

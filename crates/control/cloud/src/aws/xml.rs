@@ -19,28 +19,28 @@ pub fn child<'a, 'i>(node: Node<'a, 'i>, name: &str) -> Option<Node<'a, 'i>> {
     node.children().find(|child| child.tag_name().name() == name)
 }
 
+fn descend<'a, 'i>(mut node: Node<'a, 'i>, path: &[&str]) -> Option<Node<'a, 'i>> {
+    for name in path {
+        node = child(node, name)?;
+    }
+    Some(node)
+}
+
 /// The text of an element somewhere below, by the names on the way; empty if there is none.
 pub fn text<'a>(node: Node<'a, '_>, path: &[&str]) -> &'a str {
-    path.iter()
-        .try_fold(node, |node, name| child(node, name))
-        .and_then(|node| node.text())
-        .unwrap_or("")
-        .trim()
+    descend(node, path).and_then(|element| element.text()).unwrap_or("").trim()
 }
 
 /// The elements of a nested list: `item` in EC2's responses, `member` in ELB's.
 pub fn items<'a, 'i>(node: Node<'a, 'i>, path: &[&str]) -> Vec<Node<'a, 'i>> {
-    let list = path.iter().try_fold(node, |node, name| child(node, name));
-    let is_item = |child: &Node<'a, 'i>| matches!(child.tag_name().name(), "item" | "member");
-    list.map(|list| list.children().filter(is_item).collect()).unwrap_or_default()
+    let Some(list) = descend(node, path) else { return Vec::new() };
+    list.children().filter(|child| matches!(child.tag_name().name(), "item" | "member")).collect()
 }
 
 /// The value of a tag of a resource.
 pub fn tag<'a>(node: Node<'a, '_>, key: &str) -> Option<&'a str> {
-    items(node, &["tagSet"])
-        .into_iter()
-        .find(|tag| text(*tag, &["key"]) == key)
-        .map(|tag| text(tag, &["value"]))
+    let tag = items(node, &["tagSet"]).into_iter().find(|tag| text(*tag, &["key"]) == key)?;
+    Some(text(tag, &["value"]))
 }
 
 #[cfg(test)]

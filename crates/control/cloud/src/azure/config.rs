@@ -12,11 +12,30 @@ use crate::request::HttpClient;
 use crate::rest::settings::Settings;
 use crate::rest::token::fetch;
 
-/// The name of each cloud, and its endpoints for resources and for tokens.
-const CLOUDS: [(&str, &str, &str); 3] = [
-    ("AzurePublicCloud", "https://management.azure.com", "https://login.microsoftonline.com"),
-    ("AzureChinaCloud", "https://management.chinacloudapi.cn", "https://login.chinacloudapi.cn"),
-    ("AzureUSGovernmentCloud", "https://management.usgovcloudapi.net", "https://login.microsoftonline.us"),
+struct Cloud {
+    name: &'static str,
+    resource_manager: &'static str,
+    /// The endpoint that issues tokens.
+    authority: &'static str,
+}
+
+/// The first one is the default.
+const CLOUDS: [Cloud; 3] = [
+    Cloud {
+        name: "AzurePublicCloud",
+        resource_manager: "https://management.azure.com",
+        authority: "https://login.microsoftonline.com",
+    },
+    Cloud {
+        name: "AzureChinaCloud",
+        resource_manager: "https://management.chinacloudapi.cn",
+        authority: "https://login.chinacloudapi.cn",
+    },
+    Cloud {
+        name: "AzureUSGovernmentCloud",
+        resource_manager: "https://management.usgovcloudapi.net",
+        authority: "https://login.microsoftonline.us",
+    },
 ];
 /// Parts of the keys that only tune Azure's own manager.
 const WITHOUT_EFFECT: [&str; 16] = [
@@ -78,15 +97,18 @@ impl Config {
     ) -> Result<Self, SettingError> {
         let (mut settings, tags) = parse(file)?;
         let http = HttpClient::new(settings.text("caBundle").map(PathBuf::from).as_deref())?;
-        let cloud = settings.choice("cloud", &CLOUDS.map(|(name, ..)| name))?;
-        let (_, audience, authority) =
-            CLOUDS.into_iter().find(|(name, ..)| Some(*name) == cloud).unwrap_or(CLOUDS[0]);
+
+        let cloud_name = settings.choice("cloud", &CLOUDS.map(|cloud| cloud.name))?;
+        let cloud = CLOUDS.iter().find(|cloud| Some(cloud.name) == cloud_name).unwrap_or(&CLOUDS[0]);
+        let audience = cloud.resource_manager;
+        let default_authority = environment.var("AZURE_AUTHORITY_HOST").unwrap_or(cloud.authority);
+
         let mut url = |key, default| validate_endpoint(key, settings.text(key).as_deref(), default);
         let api = url("resourceManagerEndpoint", audience)?;
-        let authority =
-            url("activeDirectoryEndpoint", environment.var("AZURE_AUTHORITY_HOST").unwrap_or(authority))?;
+        let authority = url("activeDirectoryEndpoint", default_authority)?;
         let metadata = url("instanceMetadataEndpoint", "http://169.254.169.254")?;
         let identity = AzureIdentity::read(&mut settings, environment, audience, &authority, &metadata)?;
+
         let mut instance = Value::Null;
         for (key, field) in [
             ("subscriptionId", "/subscriptionId"),
@@ -99,6 +121,7 @@ impl Config {
             }
             settings.add(key, configured.as_deref().unwrap_or(instance.str_at(field)));
         }
+
         let layout = Layout::read(&mut settings, cluster, tags)?;
         settings.reject_unknown(&WITHOUT_EFFECT)?;
         Ok(Self { http, endpoint: api, identity, layout })
@@ -115,6 +138,7 @@ impl Layout {
         let group = settings.required_name("resourceGroup")?;
         let location =
             settings.text("location").ok_or_else(|| SettingError::new("location", "is required"))?;
+
         let named = settings.name("loadBalancerName")?;
         let name = named.clone().unwrap_or_else(|| format!("skiff-{cluster}"));
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
@@ -125,6 +149,7 @@ impl Layout {
             ));
         }
         settings.add("loadBalancerName", &name);
+
         let mut resource = |key: &str, kind: &str| -> Result<Option<String>, SettingError> {
             let own_group = settings.name(&format!("{key}ResourceGroup"))?;
             let group = group_id(&subscription, own_group.as_deref().unwrap_or(&group));
@@ -136,10 +161,12 @@ impl Layout {
         let security_group = resource("securityGroup", "networkSecurityGroups")?;
         let route_table = resource("routeTable", "routeTables")?;
         let load_balancer = resource("loadBalancer", "loadBalancers")?.unwrap_or_default();
+
         settings.choice("loadBalancerSku", &["standard"])?;
         for (key, value) in settings.pairs("tags")? {
             tags.entry(key).or_insert(value);
         }
+
         Ok(Self {
             location: location.to_ascii_lowercase().replace(' ', ""),
             group: group_id(&subscription, &group),
@@ -159,18 +186,16 @@ impl Layout {
 
 /// The settings, and `tagsMap`. Generated files list many keys that are false, zero or empty, which count as unset.
 fn parse(file: &str) -> Result<(Settings, Map<String, Value>), SettingError> {
-    let invalid = |what: &dyn std::fmt::Display| SettingError::new("azure.json", what);
-    let mut settings = Settings::default();
-    let mut tags = Map::new();
     // JSON may be indented with tabs, which YAML forbids.
-    let fields = match serde_json::from_str::<Value>(file)
-        .or_else(|_| yaml::from_str(file))
-        .map_err(|error| invalid(&error))?
-    {
+    let document = serde_json::from_str::<Value>(file).or_else(|_| yaml::from_str(file));
+    let fields = match document.map_err(|error| SettingError::new("azure.json", error))? {
         Value::Object(fields) => fields,
         Value::Null => Map::new(),
-        _ => return Err(invalid(&"must be an object")),
+        _ => return Err(SettingError::new("azure.json", "must be an object")),
     };
+
+    let mut settings = Settings::default();
+    let mut tags = Map::new();
     for (key, value) in fields {
         match value {
             Value::Object(map) if key.eq_ignore_ascii_case("tagsMap") => tags = map,
@@ -191,6 +216,7 @@ async fn read_instance(http: &HttpClient, metadata: &str, key: &str) -> Result<V
             format!("is not set, and the instance metadata service does not provide it: {cause}"),
         )
     };
+
     let text = fetch(http, &url, &[METADATA_HEADER], None).await.map_err(|error| unavailable(&error))?;
     serde_json::from_str(&text).map_err(|error| unavailable(&error))
 }

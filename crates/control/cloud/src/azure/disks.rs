@@ -5,7 +5,7 @@ use async_trait::async_trait;
 use http::Method;
 use serde_json::{Value, json};
 
-use super::resource_manager::{has_failed, is_busy};
+use super::resource_manager::{WriteOutcome, has_failed, is_busy};
 use super::{Azure, PROVISIONER};
 use crate::environment::SettingError;
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
@@ -51,6 +51,10 @@ fn data_disk_index(data_disks: &[Value], handle: &str) -> Option<usize> {
     data_disks.iter().position(|disk| disk.str_at("/managedDisk/id").eq_ignore_ascii_case(handle))
 }
 
+fn free_lun(data_disks: &[Value]) -> Option<i64> {
+    (0..MAX_LUNS).find(|lun| data_disks.iter().all(|disk| disk.i64_at("/lun") != *lun))
+}
+
 /// Fails while a VM has the disk.
 fn check_unused(disk: &Value) -> ProviderResult<()> {
     match last_segment(disk.str_at("/managedBy")) {
@@ -70,6 +74,7 @@ impl Azure {
     fn new_disk(&self, spec: &VolumeSpec, parameters: &mut Settings) -> Result<Value, SettingError> {
         let sku = parameters.choice("skuName", &SKUS)?.or(parameters.choice("storageAccountType", &SKUS)?);
         parameters.choice("kind", &["managed"])?;
+
         let mut tags = self.tags(&format!("PersistentVolumeClaim {}", spec.claim));
         for (key, value) in parameters.pairs("tags")? {
             if key.to_ascii_lowercase().starts_with("skiff-") {
@@ -78,8 +83,9 @@ impl Azure {
             tags[key] = value;
         }
         tags[CACHING_TAG] = parameters.choice("cachingMode", &["None", "ReadOnly", "ReadWrite"])?.into();
-        let encryption = parameters.text("diskEncryptionSetID");
-        let encryption = encryption
+
+        let encryption = parameters
+            .text("diskEncryptionSetID")
             .map(|id| json!({"diskEncryptionSetId": id, "type": "EncryptionAtRestWithCustomerKey"}));
         Ok(without_nulls(json!({
             "location": self.layout.location, "sku": {"name": sku.unwrap_or(SKUS[0])}, "tags": tags,
@@ -95,15 +101,13 @@ impl Azure {
 
     /// The availability zone for a disk: that of its pod, or else that of the first VM that has one.
     async fn disk_zone(&self, spec: &VolumeSpec) -> ProviderResult<Option<String>> {
-        Ok(match &spec.zone {
+        if let Some(label) = &spec.zone {
             // The label of a node outside zones is its fault domain, a bare number.
-            Some(label) => label.rsplit_once('-').map(|(_, zone)| zone.to_owned()),
-            None => self
-                .list_machines()
-                .await?
-                .iter()
-                .find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)),
-        })
+            return Ok(label.rsplit_once('-').map(|(_, zone)| zone.to_owned()));
+        }
+
+        let machines = self.list_machines().await?;
+        Ok(machines.iter().find_map(|machine| machine["zones"][0].as_str().map(str::to_owned)))
     }
 
     /// A user's own PersistentVolume may name a disk that the cluster did not create. Only deletion is refused.
@@ -116,14 +120,15 @@ impl Azure {
         self.write(Method::DELETE, id, None, None).await.map(drop)
     }
 
-    /// Replaces a VM's data disks. Returns `false` if the VM has changed since it was read.
-    async fn set_data_disks(&self, machine: &Value, data_disks: Vec<Value>) -> ProviderResult<bool> {
+    /// Replaces a VM's data disks, unless the VM has changed since it was read.
+    async fn set_data_disks(&self, machine: &Value, data_disks: Vec<Value>) -> ProviderResult<WriteOutcome> {
         let mut body = json!({"properties": {"storageProfile": {"dataDisks": data_disks}}});
         // The members of Uniform scale sets have no PATCH, and their PUT keeps what is left out.
         let method = if machine["instanceId"].is_null() { Method::PATCH } else { Method::PUT };
         if method == Method::PUT {
             body["location"] = machine["location"].clone();
         }
+
         let precondition = machine["etag"].as_str().map(|etag| ("If-Match", etag));
         self.write(method, machine.str_at("/id"), Some(&body), precondition).await
     }
@@ -139,6 +144,7 @@ impl Volumes for Azure {
         let id = self.disk_id(&spec.name)?;
         let mut wanted =
             Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, parameters))?;
+
         if self.get_own(&id).await?.is_none() {
             if wanted.str_at("/sku/name").ends_with("_LRS")
                 && let Some(zone) = self.disk_zone(spec).await?
@@ -147,6 +153,7 @@ impl Volumes for Azure {
             }
             self.write(Method::PUT, &id, Some(&wanted), None).await?;
         }
+
         let disk = self.get_disk(&id).await?;
         if is_busy(&disk) {
             return Ok(Progress::Pending);
@@ -155,6 +162,7 @@ impl Volumes for Azure {
             self.delete_disk(&id, &disk).await?;
             return Err(ProviderError::Transient(format!("the creation of disk {} failed", spec.name)));
         }
+
         let zone = disk["zones"][0].as_str().map(|zone| format!("{}-{zone}", self.layout.location));
         let gibibytes = disk.i64_at("/properties/diskSizeGB");
         Ok(Progress::Done(Volume { handle: id, gibibytes, zone: zone.unwrap_or_default() }))
@@ -177,28 +185,24 @@ impl Volumes for Azure {
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
         let disk = self.get_disk(handle).await?;
-        let machine = self
-            .find_machine(node)
-            .await?
-            .ok_or_else(|| missing_resource_error(&format!("the VM of {}", node.name)))?;
+        let machine = self.require_machine(node).await?;
         if is_busy(&machine) {
             return Ok(Progress::Pending);
         }
+
         let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
-        let (lun, is_attached) = match data_disk_index(&data_disks, handle)
-            .map(|index| &mut data_disks[index])
-        {
-            Some(entry) => {
+        let (lun, is_attached) = match data_disk_index(&data_disks, handle) {
+            Some(index) => {
+                let entry = &mut data_disks[index];
                 let is_attached = !entry.is_true_at("/toBeDetached") && !has_failed(&machine);
                 entry["toBeDetached"] = false.into();
                 (entry.i64_at("/lun"), is_attached)
             }
             None => {
                 check_unused(&disk)?;
-                let free =
-                    (0..MAX_LUNS).find(|lun| data_disks.iter().all(|other| other.i64_at("/lun") != *lun));
-                let lun = free
-                    .ok_or_else(|| ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)))?;
+                let Some(lun) = free_lun(&data_disks) else {
+                    return Err(ProviderError::QuotaExceeded(format!("{} has no free LUN", node.name)));
+                };
                 data_disks.push(json!({
                     "lun": lun, "name": disk["name"], "createOption": "Attach", "managedDisk": {"id": handle},
                     "caching": disk["tags"][CACHING_TAG].as_str().unwrap_or("None"),
@@ -206,7 +210,8 @@ impl Volumes for Azure {
                 (lun, false)
             }
         };
-        if !is_attached && !self.set_data_disks(&machine, data_disks).await? {
+
+        if !is_attached && self.set_data_disks(&machine, data_disks).await? == WriteOutcome::Conflict {
             return Ok(Progress::Pending);
         }
         Ok(Progress::Done(format!("/dev/disk/azure/scsi1/lun{lun}")))
@@ -216,9 +221,16 @@ impl Volumes for Azure {
         let machine = self.find_machine(node).await?.unwrap_or_default();
         let mut data_disks = machine.array_at(DATA_DISKS).to_vec();
         let Some(index) = data_disk_index(&data_disks, handle) else { return Ok(Progress::Done(())) };
+
+        if is_busy(&machine) {
+            return Ok(Progress::Pending);
+        }
+
         data_disks[index]["toBeDetached"] = true.into();
-        let is_done = !is_busy(&machine) && self.set_data_disks(&machine, data_disks).await?;
-        Ok(if is_done { Progress::Done(()) } else { Progress::Pending })
+        match self.set_data_disks(&machine, data_disks).await? {
+            WriteOutcome::Written => Ok(Progress::Done(())),
+            WriteOutcome::Conflict => Ok(Progress::Pending),
+        }
     }
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
@@ -226,11 +238,12 @@ impl Volumes for Azure {
         if is_busy(&disk) {
             return Ok(Progress::Pending);
         }
+
         let current = disk.i64_at("/properties/diskSizeGB");
         let size = current.max(gibibytes);
         if current < size || has_failed(&disk) {
-            self.write(Method::PATCH, handle, Some(&json!({"properties": {"diskSizeGB": size}})), None)
-                .await?;
+            let patch = json!({"properties": {"diskSizeGB": size}});
+            self.write(Method::PATCH, handle, Some(&patch), None).await?;
         }
         Ok(Progress::Done(size))
     }

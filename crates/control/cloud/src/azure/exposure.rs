@@ -60,11 +60,8 @@ pub(super) fn is_port_omitted(spec: &LoadBalancerSpec, port: u16) -> bool {
 }
 
 fn list_annotation(spec: &LoadBalancerSpec, name: &str) -> Vec<String> {
-    annotation(spec, name)
-        .iter()
-        .flat_map(|text| text.split(','))
-        .map(|entry| entry.trim().to_owned())
-        .collect()
+    let Some(text) = annotation(spec, name) else { return Vec::new() };
+    text.split(',').map(|entry| entry.trim().to_owned()).collect()
 }
 
 fn source_ranges(spec: &LoadBalancerSpec) -> Vec<String> {
@@ -81,6 +78,7 @@ impl Clients {
         let ranges = source_ranges(spec);
         let mut service_tags = list_annotation(spec, ALLOWED_TAGS);
         let is_restricted = !ranges.is_empty() || !service_tags.is_empty();
+
         service_tags.retain(|tag| is_name(tag));
         service_tags.truncate(MAX_SERVICE_TAGS);
         let needs_security_group = is_restricted && spec.source_ranges.is_empty();
@@ -95,11 +93,15 @@ impl<'a> Exposure<'a> {
         let Ok(idle_timeout @ 4..=100) = minutes.parse::<u8>() else {
             return Err(invalid_value(IDLE_TIMEOUT, minutes, "4 to 100 minutes"));
         };
+
         let in_field = validate_ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?;
         let address = validate_ipv4(ADDRESS, annotation(spec, ADDRESS))?.or(in_field);
-        if let Some(other) = in_field.filter(|_| in_field != address) {
+        if let Some(other) = in_field
+            && in_field != address
+        {
             return Err(invalid_value("spec.loadBalancerIP", other, &format!("the same as {ADDRESS}")));
         }
+
         Ok(Self {
             is_internal: is_internal(spec),
             subnet: name_annotation(spec, SUBNET)?,
@@ -116,15 +118,19 @@ impl<'a> Exposure<'a> {
 pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
     let mut supported =
         vec![INTERNAL, ADDRESS, IDLE_TIMEOUT, DISABLE_RESET, ALLOWED_RANGES, ALLOWED_TAGS, DENY_OTHERS];
-    supported.extend_from_slice(match (is_internal(spec), has_own_address(spec)) {
-        (true, _) => &[SUBNET],
-        (false, true) => &[DNS_LABEL],
-        (false, false) => &[ADDRESS_NAME, ADDRESS_GROUP],
-    });
+    if is_internal(spec) {
+        supported.push(SUBNET);
+    } else if has_own_address(spec) {
+        supported.push(DNS_LABEL);
+    } else {
+        supported.extend([ADDRESS_NAME, ADDRESS_GROUP]);
+    }
     let port_annotations: Vec<String> = spec.ports.iter().map(|port| no_rule_annotation(port.port)).collect();
     supported.extend(port_annotations.iter().map(String::as_str));
+
     let prefixes = ["service.beta.kubernetes.io/azure-", "service.beta.kubernetes.io/port_"];
     let mut warnings = service::warnings(spec, &source_ranges(spec), &prefixes, &supported);
+
     if flag_annotation(spec, INTERNAL).is_err() {
         warnings.push(format!("{INTERNAL} is not true or false: the load balancer is internal"));
     }
@@ -133,6 +139,7 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
             "{ALLOWED_TAGS}: invalid tags, and those after the first {MAX_SERVICE_TAGS}, admit no client"
         ));
     }
+
     let has_more = annotation(spec, ALLOWED_TAGS).or(annotation(spec, ALLOWED_RANGES)).is_some();
     if has_more && !spec.source_ranges.is_empty() {
         warnings.push(format!(

@@ -12,6 +12,7 @@ use crate::rest::token::{self, Identity, fetch, post_grant, read_secret};
 
 /// The header that the instance metadata service requires.
 pub(super) const METADATA_HEADER: (&str, &str) = ("Metadata", "true");
+const ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
 
 pub(super) enum AzureIdentity {
     /// The instance metadata service's URL for the token.
@@ -44,6 +45,8 @@ impl AzureIdentity {
         let is_federated = settings.flag("useFederatedWorkloadIdentityExtension")?
             || environment.var("AZURE_FEDERATED_TOKEN_FILE").is_some();
         let assigned = settings.text("userAssignedIdentityID");
+
+        // All keys are read, so that none is reported as unknown. A missing one fails only where it is needed.
         let mut setting = |key, variable| {
             let in_file = settings.text(key);
             environment.var(variable).map(str::to_owned).or(in_file).ok_or_else(|| {
@@ -57,19 +60,11 @@ impl AzureIdentity {
         let client_id = setting("aadClientId", "AZURE_CLIENT_ID");
         let secret = setting("aadClientSecret", "AZURE_CLIENT_SECRET");
         let token_file = setting("aadFederatedTokenFile", "AZURE_FEDERATED_TOKEN_FILE");
+
         if is_managed && !is_federated {
-            let resource = format!("{audience}/");
-            let mut query = vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
-            query.extend(
-                assigned
-                    .as_deref()
-                    .map(|id| (if id.starts_with('/') { "msi_res_id" } else { "client_id" }, id)),
-            );
-            return Ok(Self::Managed(format!(
-                "{metadata}/metadata/identity/oauth2/token?{}",
-                encode_form(&query)
-            )));
+            return Ok(Self::Managed(managed_token_url(metadata, audience, assigned.as_deref())));
         }
+
         Ok(Self::Application {
             url: format!("{authority}/{}/oauth2/v2.0/token", escape(&tenant?)),
             client_id: client_id?,
@@ -83,31 +78,38 @@ impl AzureIdentity {
     }
 }
 
+/// `assigned` is the resource ID or the client ID of a user-assigned identity.
+fn managed_token_url(metadata: &str, audience: &str, assigned: Option<&str>) -> String {
+    let resource = format!("{audience}/");
+    let mut query = vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
+    if let Some(id) = assigned {
+        let parameter = if id.starts_with('/') { "msi_res_id" } else { "client_id" };
+        query.push((parameter, id));
+    }
+
+    format!("{metadata}/metadata/identity/oauth2/token?{}", encode_form(&query))
+}
+
 #[async_trait]
 impl Identity for AzureIdentity {
     async fn token(&self, http: &HttpClient, clock: &Clock) -> ProviderResult<Expiring<String>> {
-        let (url, client_id, scope, proof) = match self {
-            Self::Managed(url) => {
-                return token::parse(&fetch(http, url, &[METADATA_HEADER], None).await?, clock);
-            }
+        match self {
+            Self::Managed(url) => token::parse(&fetch(http, url, &[METADATA_HEADER], None).await?, clock),
             Self::Application { url, client_id, scope, proof } => {
-                (url, client_id.as_str(), scope.as_str(), proof)
-            }
-        };
-        let mut fields =
-            vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", scope)];
-        let assertion;
-        match proof {
-            ClientCredential::Secret(secret) => fields.push(("client_secret", secret)),
-            ClientCredential::FederatedToken(path) => {
-                assertion = read_secret(path)?;
-                fields.push((
-                    "client_assertion_type",
-                    "urn:ietf:params:oauth:client-assertion-type:jwt-bearer",
-                ));
-                fields.push(("client_assertion", &assertion));
+                let mut fields =
+                    vec![("grant_type", "client_credentials"), ("client_id", client_id), ("scope", scope)];
+                let assertion;
+                match proof {
+                    ClientCredential::Secret(secret) => fields.push(("client_secret", secret)),
+                    ClientCredential::FederatedToken(path) => {
+                        assertion = read_secret(path)?;
+                        fields.push(("client_assertion_type", ASSERTION_TYPE));
+                        fields.push(("client_assertion", &assertion));
+                    }
+                }
+
+                post_grant(http, clock, url, &fields).await
             }
         }
-        post_grant(http, clock, url, &fields).await
     }
 }

@@ -25,6 +25,7 @@ pub(super) fn machine_id(provider_id: &str) -> ProviderResult<&str> {
         }
         _ => false,
     };
+
     if !is_machine || !id.split('/').skip(1).all(is_name) {
         return Err(ProviderError::Permanent(format!(
             "provider ID {provider_id:?} is not azure:// and a VM's resource ID"
@@ -35,9 +36,13 @@ pub(super) fn machine_id(provider_id: &str) -> ProviderResult<&str> {
 
 /// The provider ID for a VM's resource ID. Azure reports the resource group in varying case.
 pub(super) fn provider_id(id: &str) -> String {
-    let segment =
-        |(index, text): (usize, &str)| if index == 4 { text.to_lowercase() } else { text.to_owned() };
-    format!("azure://{}", id.split('/').enumerate().map(segment).collect::<Vec<_>>().join("/"))
+    const RESOURCE_GROUP_INDEX: usize = 4;
+
+    let mut segments: Vec<String> = id.split('/').map(str::to_owned).collect();
+    if let Some(group) = segments.get_mut(RESOURCE_GROUP_INDEX) {
+        *group = group.to_lowercase();
+    }
+    format!("azure://{}", segments.join("/"))
 }
 
 /// The primary entry of a VM's interfaces or of an interface's IP configurations. A single entry need not be marked.
@@ -48,6 +53,13 @@ fn primary_entry(items: &[Value]) -> &Value {
 
 fn primary_configuration(interface: &Value) -> &Value {
     &primary_entry(interface.array_at("/properties/ipConfigurations"))["properties"]
+}
+
+/// Whether a VM's name or host name is the node's, with or without its domain.
+fn has_node_name(machine: &Value, node_name: &str) -> bool {
+    let short_name = node_name.split('.').next().unwrap_or_default();
+    let names = [machine.str_at("/name"), machine.str_at("/properties/osProfile/computerName")];
+    names.iter().any(|name| name.eq_ignore_ascii_case(node_name) || name.eq_ignore_ascii_case(short_name))
 }
 
 impl Azure {
@@ -78,14 +90,8 @@ impl Azure {
         let id = match &node.provider_id {
             Some(provider_id) => machine_id(provider_id)?.to_owned(),
             None => {
-                let names = [node.name.as_str(), node.name.split('.').next().unwrap_or_default()];
-                let is_named = |machine: &Value, field| {
-                    names.iter().any(|name| name.eq_ignore_ascii_case(machine.str_at(field)))
-                };
                 let mut found = self.list_machines().await?;
-                found.retain(|machine| {
-                    is_named(machine, "/name") || is_named(machine, "/properties/osProfile/computerName")
-                });
+                found.retain(|machine| has_node_name(machine, &node.name));
                 match &found[..] {
                     [] => return Ok(None),
                     [machine] => machine.str_at("/id").to_owned(),
@@ -98,7 +104,13 @@ impl Azure {
                 }
             }
         };
+
         self.client.get(&format!("{}&$expand=instanceView", with_api_version(&id))).await
+    }
+
+    pub(super) async fn require_machine(&self, node: &NodeRef) -> ProviderResult<Value> {
+        let machine = self.find_machine(node).await?;
+        machine.ok_or_else(|| missing_resource_error(&format!("the VM of {}", node.name)))
     }
 
     pub(super) async fn primary_interface(&self, machine: &Value) -> ProviderResult<Value> {
@@ -114,9 +126,10 @@ impl Azure {
     pub(super) fn private_address<'a>(&self, interface: &'a Value) -> Option<&'a str> {
         let configuration = primary_configuration(interface);
         let (network, _) = configuration.str_at("/subnet/id").rsplit_once("/subnets/")?;
-        configuration["privateIPAddress"]
-            .as_str()
-            .filter(|_| network.eq_ignore_ascii_case(&self.layout.network))
+        if !network.eq_ignore_ascii_case(&self.layout.network) {
+            return None;
+        }
+        configuration["privateIPAddress"].as_str()
     }
 
     /// The provider IDs of the resource group's VMs, by primary address. It costs no request per VM.
@@ -126,7 +139,7 @@ impl Azure {
         for interface in self.list_with_scale_sets(&collection, "networkInterfaces").await? {
             let machine = interface.str_at("/properties/virtualMachine/id");
             let is_primary = !machine.is_empty() && interface["properties"]["primary"] != false;
-            if let Some(address) = self.private_address(&interface).filter(|_| is_primary) {
+            if is_primary && let Some(address) = self.private_address(&interface) {
                 machines.insert(address.to_owned(), provider_id(machine));
             }
         }
@@ -139,10 +152,13 @@ impl Azure {
         for (address, provider_id) in self.machines_by_address().await? {
             known.insert(provider_id.to_lowercase(), address);
         }
+
         let mut addresses = Vec::new();
-        for node in
-            nodes.iter().filter(|node| node.provider_id.as_deref().is_none_or(|id| machine_id(id).is_ok()))
-        {
+        for node in nodes {
+            if node.provider_id.as_deref().is_some_and(|id| machine_id(id).is_err()) {
+                continue;
+            }
+
             if let Some(address) = node.provider_id.as_ref().and_then(|id| known.get(&id.to_lowercase())) {
                 addresses.push(address.clone());
             } else if let Some(machine) = self.find_machine(node).await? {
@@ -153,8 +169,30 @@ impl Azure {
                 }
             }
         }
+
         addresses.stable_sort();
         addresses.dedup();
+        Ok(addresses)
+    }
+
+    /// The type and the value of each node address that an interface has.
+    async fn interface_addresses(&self, interface: &Value) -> ProviderResult<Vec<(String, String)>> {
+        let primary = primary_configuration(interface);
+        let mut addresses = vec![("InternalIP".to_owned(), primary.str_at("/privateIPAddress").to_owned())];
+        for configuration in interface.array_at("/properties/ipConfigurations") {
+            let properties = &configuration["properties"];
+            // Further IPv4 addresses usually belong to pods.
+            if properties["privateIPAddressVersion"] == "IPv6" {
+                addresses.push(("InternalIP".to_owned(), properties.str_at("/privateIPAddress").to_owned()));
+            }
+        }
+
+        if let Some(id) = primary["publicIPAddress"]["id"].as_str() {
+            let public = self.get(id).await?.unwrap_or_default();
+            addresses.push(("ExternalIP".to_owned(), public.str_at("/properties/ipAddress").to_owned()));
+        }
+
+        addresses.retain(|(_, address)| !address.is_empty());
         Ok(addresses)
     }
 }
@@ -181,28 +219,10 @@ impl Instances for Azure {
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let machine = self
-            .find_machine(node)
-            .await?
-            .ok_or_else(|| missing_resource_error(&format!("the VM of {}", node.name)))?;
+        let machine = self.require_machine(node).await?;
         let interface = self.primary_interface(&machine).await?;
-        let mut configurations: Vec<&Value> =
-            interface.array_at("/properties/ipConfigurations").iter().collect();
-        let first = primary_configuration(&interface);
-        // Further IPv4 addresses usually belong to pods.
-        configurations.retain(|one| one["properties"]["privateIPAddressVersion"] == "IPv6");
-        let mut addresses = vec![("InternalIP".to_owned(), first.str_at("/privateIPAddress").to_owned())];
-        for configuration in configurations {
-            addresses.push((
-                "InternalIP".to_owned(),
-                configuration.str_at("/properties/privateIPAddress").to_owned(),
-            ));
-        }
-        if let Some(id) = first["publicIPAddress"]["id"].as_str() {
-            let public = self.get(id).await?.unwrap_or_default();
-            addresses.push(("ExternalIP".to_owned(), public.str_at("/properties/ipAddress").to_owned()));
-        }
-        addresses.retain(|(_, address)| !address.is_empty());
+        let addresses = self.interface_addresses(&interface).await?;
+
         let region = machine.str_at("/location").to_ascii_lowercase();
         let zone = match machine.str_at("/zones/0") {
             "" => machine.i64_at("/properties/instanceView/platformFaultDomain").to_string(),
@@ -210,6 +230,7 @@ impl Instances for Azure {
         };
         let size =
             machine["sku"]["name"].as_str().unwrap_or(machine.str_at("/properties/hardwareProfile/vmSize"));
+
         Ok(InstanceMetadata {
             provider_id: provider_id(machine.str_at("/id")),
             addresses,

@@ -50,6 +50,7 @@ impl Target<'_> {
             "protocol": "Http", "port": health_port(spec), "requestPath": HEALTH_PATH,
             "intervalInSeconds": 5, "probeThreshold": 2,
         }});
+
         let mut rules = Vec::new();
         for port in &spec.ports {
             let is_tcp = port.protocol == "TCP";
@@ -68,8 +69,11 @@ impl Target<'_> {
                 properties["enableTcpReset"] = exposure.tcp_reset.into();
                 properties["idleTimeoutInMinutes"] = exposure.idle_timeout.into();
             }
-            rules.push(json!({"name": format!("{}-{}-{}", self.prefix, port.protocol, port.port), "properties": properties}));
+
+            let name = format!("{}-{}-{}", self.prefix, port.protocol, port.port);
+            rules.push(json!({"name": name, "properties": properties}));
         }
+
         Parts { frontends: vec![frontend], probes: vec![probe], rules }
     }
 
@@ -81,26 +85,31 @@ impl Target<'_> {
         {
             is_changed |= replace_prefixed(&mut properties[list], self.prefix, wanted);
         }
+
         let is_used = POOL_USERS.iter().any(|list| properties[*list].to_string().contains(&self.pool));
-        let pool = Vec::from_iter(is_used.then(|| json!({"name": self.pool})));
-        replace_prefixed(&mut properties[POOLS], &self.pool, &pool) || is_changed
+        let pools = if is_used { vec![json!({"name": self.pool})] } else { Vec::new() };
+        is_changed |= replace_prefixed(&mut properties[POOLS], &self.pool, &pools);
+        is_changed
     }
 }
 
-/// Whether a load balancer has nothing left of anyone's.
+/// Whether a load balancer has no parts left, of this cluster or of anyone else.
 pub(super) fn is_empty(balancer: &Value) -> bool {
     [FRONTENDS, POOLS, PROBES].iter().all(|list| balancer["properties"][*list].array_or_empty().is_empty())
 }
 
-/// Makes `wanted` the entries whose names begin with `prefix`. Those that are already right stay as they are.
+/// Makes `wanted` the entries whose names begin with `prefix`, and returns whether that changed the list. Entries that are
+/// already right stay as they are.
 fn replace_prefixed(list: &mut Value, prefix: &str, wanted: &[Value]) -> bool {
     let mut entries = list.array_or_empty().to_vec();
     entries.retain(|entry| {
         !entry.str_at("/name").starts_with(prefix) || wanted.iter().any(|one| satisfies(entry, one))
     });
+
     let is_missing = |one: &&Value| !entries.iter().any(|entry| satisfies(entry, one));
     let missing: Vec<Value> = wanted.iter().filter(is_missing).cloned().collect();
     let is_changed = entries.len() < list.array_or_empty().len() || !missing.is_empty();
+
     entries.extend(missing);
     *list = entries.into();
     is_changed

@@ -22,14 +22,17 @@ impl Azure {
         Target { id, prefix, pool: format!("skiff-{}-nodes", digest(&[&self.cluster], 12)) }
     }
 
+    fn new_load_balancer(&self) -> Value {
+        json!({"location": self.layout.location, "sku": {"name": "Standard"}, "tags": self.tags("Services")})
+    }
+
     /// Puts the Service's parts on the load balancer, which is created for the first Service and deleted after the last.
     /// The caller holds the lock.
     async fn set_parts(&self, target: &Target<'_>, parts: &Parts) -> ProviderResult<Value> {
         let editor = |current: Option<&Value>| {
-            let mut balancer = current.cloned().unwrap_or_else(|| {
-                json!({"location": self.layout.location, "sku": {"name": "Standard"}, "tags": self.tags("Services")})
-            });
+            let mut balancer = current.cloned().unwrap_or_else(|| self.new_load_balancer());
             let is_changed = target.set_parts(&mut balancer, parts);
+
             if self.owns(&balancer) && is_empty(&balancer) {
                 Ok(Edit::Delete)
             } else if self.owns(&balancer) || self.layout.is_load_balancer_named {
@@ -56,12 +59,15 @@ impl Azure {
                 "an internal load balancer needs subnetName or {SUBNET}"
             )));
         };
-        Ok(without_nulls(
-            json!({"name": format!("{prefix}-{}", digest(&[&subnet.to_lowercase()], 8)), "properties": {
-                "subnet": {"id": subnet}, "privateIPAddress": exposure.address,
+
+        Ok(without_nulls(json!({
+            "name": format!("{prefix}-{}", digest(&[&subnet.to_lowercase()], 8)),
+            "properties": {
+                "subnet": {"id": subnet},
+                "privateIPAddress": exposure.address,
                 "privateIPAllocationMethod": if exposure.address.is_some() { "Static" } else { "Dynamic" },
-            }}),
-        ))
+            },
+        })))
     }
 
     /// Writes the Service's parts and the pool's addresses, and returns the frontend as Azure has completed it.
@@ -74,22 +80,24 @@ impl Azure {
     ) -> ProviderResult<Value> {
         let target = self.target(prefix, exposure.is_internal);
         let parts = target.parts(spec, exposure, frontend, self.layout.disable_outbound_snat);
-        let member = |address: &String| json!({"name": address, "properties": {"ipAddress": address}});
-        let members: Vec<Value> = self.node_addresses(&spec.nodes).await?.iter().map(member).collect();
+
+        let mut members = Vec::new();
+        for address in self.node_addresses(&spec.nodes).await? {
+            members.push(json!({"name": address, "properties": {"ipAddress": address}}));
+        }
         let mut pool = json!({"properties": {"loadBalancerBackendAddresses": members}});
         if !members.is_empty() {
             pool["properties"]["virtualNetwork"] = json!({"id": self.layout.network});
         }
+
         let _turn = self.load_balancer_lock.lock().await;
         let balancer = self.set_parts(&target, &parts).await?;
         // Addresses can be set only through the pool's own resource.
         self.set_part(&target.part_id(POOLS, &target.pool), Some(&pool)).await?;
+
         let frontends = balancer["properties"][FRONTENDS].array_or_empty();
-        Ok(frontends
-            .iter()
-            .find(|frontend| frontend.str_at("/name").starts_with(prefix))
-            .cloned()
-            .unwrap_or_default())
+        let own = frontends.iter().find(|frontend| frontend.str_at("/name").starts_with(prefix));
+        Ok(own.cloned().unwrap_or_default())
     }
 }
 
@@ -114,6 +122,7 @@ impl LoadBalancers for Azure {
         published.ports.retain(|port| !exposure::is_port_omitted(spec, port.port));
         let omits_ports = published.ports.len() < spec.ports.len();
         let spec = &published;
+
         // These come before validation, so that a Service that has become more private does not stay open.
         self.leave_load_balancer(&prefix, !is_internal(spec)).await?;
         let clients = Clients::of(spec);
@@ -125,6 +134,7 @@ impl LoadBalancers for Azure {
         if clients.is_restricted || omits_ports {
             self.restrict_current_address(spec, &prefix).await?;
         }
+
         let exposure = Exposure::of(spec)?;
         let (frontend, public) = if exposure.is_internal {
             (self.internal_frontend(&prefix, &exposure)?, Value::Null)
@@ -133,10 +143,12 @@ impl LoadBalancers for Azure {
             (json!({"name": prefix, "properties": {"publicIPAddress": {"id": public["id"]}}}), public)
         };
         let frontend = self.join_load_balancer(spec, &prefix, &exposure, frontend).await?;
+
         let address = public["properties"]["ipAddress"]
             .as_str()
             .unwrap_or(frontend.str_at("/properties/privateIPAddress"));
         let status = ingress(address)?;
+
         // Nodes serve a new address only once it is in the status, so it is never open without these rules.
         self.set_security_rules(&prefix, wanted_rules(spec, &prefix, address)).await?;
         if public.str_at("/name") != prefix {
@@ -154,6 +166,7 @@ impl LoadBalancers for Azure {
         for is_internal in [false, true] {
             self.leave_load_balancer(&prefix, is_internal).await?;
         }
+
         self.set_security_rules(&prefix, Vec::new()).await?;
         self.delete_public_ip(&prefix).await
     }

@@ -65,7 +65,7 @@ impl Provider for Azure {
     }
 
     fn routes(&self) -> Option<&dyn Routes> {
-        self.layout.route_table.as_ref().map(|_| self as &dyn Routes)
+        if self.layout.route_table.is_some() { Some(self) } else { None }
     }
 
     fn volumes(&self) -> Option<&dyn Volumes> {

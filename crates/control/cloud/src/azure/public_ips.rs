@@ -14,6 +14,18 @@ fn public_ips_path(group: &str) -> String {
     format!("{group}/providers/Microsoft.Network/publicIPAddresses")
 }
 
+fn dns_label(address: &Value) -> Option<&str> {
+    address["properties"]["dnsSettings"]["domainNameLabel"].as_str()
+}
+
+fn set_dns_label(address: &mut Value, label: Option<&str>) {
+    let Some(properties) = address["properties"].as_object_mut() else { return };
+    properties.remove("dnsSettings");
+    if let Some(label) = label {
+        properties.insert("dnsSettings".to_owned(), json!({"domainNameLabel": label}));
+    }
+}
+
 impl Azure {
     /// Finds or creates the address. `name` is that of the Service's own.
     pub(super) async fn ensure_public_ip(
@@ -25,29 +37,23 @@ impl Azure {
         if exposure.address.or(exposure.address_name).is_some() {
             return self.find_public_ip(name, exposure).await;
         }
+
         let id = format!("{}/{name}", public_ips_path(&self.layout.group));
         let editor = |current: Option<&Value>| {
             let mut address = match current {
                 Some(current) if !self.owns(current) => return Err(foreign_resource_error(&id)),
-                Some(current) => {
-                    let label = current["properties"]["dnsSettings"]["domainNameLabel"].as_str();
-                    if label == exposure.dns_label && !has_failed(current) {
-                        return Ok(Edit::Keep);
-                    }
-                    current.clone()
+                Some(current) if dns_label(current) == exposure.dns_label && !has_failed(current) => {
+                    return Ok(Edit::Keep);
                 }
+                Some(current) => current.clone(),
                 None => json!({
                     "location": self.layout.location, "sku": {"name": "Standard"},
                     "tags": self.tags(&format!("Service {}", service.key)),
                     "properties": {"publicIPAllocationMethod": "Static", "publicIPAddressVersion": "IPv4"},
                 }),
             };
-            if let Some(properties) = address["properties"].as_object_mut() {
-                properties.remove("dnsSettings");
-                if let Some(label) = exposure.dns_label {
-                    properties.insert("dnsSettings".to_owned(), json!({"domainNameLabel": label}));
-                }
-            }
+
+            set_dns_label(&mut address, exposure.dns_label);
             Ok(Edit::Put(address))
         };
         self.modify(&id, &editor).await
@@ -61,9 +67,10 @@ impl Azure {
             Some(name) => Vec::from_iter(self.get(&format!("{collection}/{name}")).await?),
             None => self.list_all(&collection).await?,
         };
-        candidates.retain(|found| {
-            exposure.address.is_none_or(|address| found["properties"]["ipAddress"] == address)
-        });
+        if let Some(address) = exposure.address {
+            candidates.retain(|found| found["properties"]["ipAddress"] == address);
+        }
+
         let wanted = exposure.address.or(exposure.address_name).unwrap_or_default();
         let found =
             candidates.pop().ok_or_else(|| missing_resource_error(&format!("{wanted} in {collection}")))?;
@@ -76,9 +83,11 @@ impl Azure {
     }
 
     pub(super) async fn delete_public_ip(&self, name: &str) -> ProviderResult<()> {
-        let editor = |current: Option<&Value>| {
-            Ok(if current.is_some_and(|current| self.owns(current)) { Edit::Delete } else { Edit::Keep })
+        let id = format!("{}/{name}", public_ips_path(&self.layout.group));
+        let editor = |current: Option<&Value>| match current {
+            Some(address) if self.owns(address) => Ok(Edit::Delete),
+            _ => Ok(Edit::Keep),
         };
-        self.modify(&format!("{}/{name}", public_ips_path(&self.layout.group)), &editor).await.map(drop)
+        self.modify(&id, &editor).await.map(drop)
     }
 }

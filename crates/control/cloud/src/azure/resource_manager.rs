@@ -25,6 +25,13 @@ pub(super) enum Edit {
     Delete,
 }
 
+#[derive(PartialEq, Eq)]
+pub(super) enum WriteOutcome {
+    Written,
+    /// The precondition failed, and nothing was changed.
+    Conflict,
+}
+
 /// Decides on an edit, given the resource if it exists.
 pub(super) type Editor<'a> = &'a (dyn Fn(Option<&Value>) -> ProviderResult<Edit> + Sync);
 
@@ -44,17 +51,19 @@ pub(super) fn with_api_version(id: &str) -> String {
 
 /// The path and query of a link in a response. Its host is dropped: requests go only to the configured endpoint.
 fn path_of(link: &str) -> ProviderResult<&str> {
-    let start = link.to_ascii_lowercase().find("/subscriptions/");
-    let invalid =
-        || ProviderError::Transient("a link in a response does not lead to a subscription".to_owned());
-    start.map(|start| &link[start..]).ok_or_else(invalid)
+    match link.to_ascii_lowercase().find("/subscriptions/") {
+        Some(start) => Ok(&link[start..]),
+        None => {
+            Err(ProviderError::Transient("a link in a response does not lead to a subscription".to_owned()))
+        }
+    }
 }
 
 fn provisioning_state(resource: &Value) -> &str {
     resource.str_at("/properties/provisioningState")
 }
 
-/// Whether an operation on the resource is in progress. It already reads as that will leave it.
+/// Whether an operation on the resource is in progress. The resource already shows the state that the operation aims at.
 pub(super) fn is_busy(resource: &Value) -> bool {
     matches!(provisioning_state(resource), "Creating" | "Updating" | "Deleting" | "Migrating")
 }
@@ -97,6 +106,7 @@ impl Azure {
             if !page["value"].is_array() {
                 return Err(ProviderError::Transient(format!("{collection}: the response is not a list")));
             }
+
             items.extend_from_slice(page.array_at("/value"));
             path = match page.str_at("/nextLink") {
                 "" => return Ok(items),
@@ -106,20 +116,23 @@ impl Azure {
         Err(too_many_pages(collection))
     }
 
-    /// Sends a write, and waits for its operation. Returns `false`, having changed nothing, if the precondition failed.
+    /// Sends a write, and waits for its operation.
     pub(super) async fn write(
         &self,
         method: Method,
         id: &str,
         body: Option<&Value>,
         precondition: Option<(&str, &str)>,
-    ) -> ProviderResult<bool> {
+    ) -> ProviderResult<WriteOutcome> {
         let path = with_api_version(id);
         let call = Call { method, path: &path, body, precondition };
         let response = match self.client.send(&call).await {
-            Err(RequestError { status: 412, .. }) if precondition.is_some() => return Ok(false),
+            Err(RequestError { status: 412, .. }) if precondition.is_some() => {
+                return Ok(WriteOutcome::Conflict);
+            }
             result => result?,
         };
+
         let header = |name: &str| response.headers().get(name).and_then(|value| value.to_str().ok());
         if let Some(link) = header("azure-asyncoperation") {
             let is_done = |response: &Response<Value>| {
@@ -128,20 +141,17 @@ impl Azure {
             let operation = self.client.poll_operation(path_of(link)?, is_done).await?;
             if operation["status"] != "Succeeded" {
                 // An operation's error has no HTTP status; this one leads to a retry.
-                return Err(parse_failure(
-                    &call.describe(),
-                    StatusCode::CONFLICT,
-                    &HeaderMap::new(),
-                    &operation,
-                )
-                .error);
+                let failure =
+                    parse_failure(&call.describe(), StatusCode::CONFLICT, &HeaderMap::new(), &operation);
+                return Err(failure.error);
             }
-        } else if let Some(link) = header("location").filter(|_| response.status() == StatusCode::ACCEPTED) {
-            self.client
-                .poll_operation(path_of(link)?, |response| response.status() != StatusCode::ACCEPTED)
-                .await?;
+        } else if response.status() == StatusCode::ACCEPTED
+            && let Some(link) = header("location")
+        {
+            let is_done = |response: &Response<Value>| response.status() != StatusCode::ACCEPTED;
+            self.client.poll_operation(path_of(link)?, is_done).await?;
         }
-        Ok(true)
+        Ok(WriteOutcome::Written)
     }
 
     /// Reads a network resource, and writes the edit unless someone else has changed the resource meanwhile, in which case it
@@ -152,22 +162,25 @@ impl Azure {
             if current.as_ref().is_some_and(is_busy) {
                 return Err(ProviderError::Transient(format!("{id}: another operation is in progress")));
             }
+
             let precondition = match &current {
                 Some(current) => current["etag"].as_str().map(|etag| ("If-Match", etag)),
+                None if id.split('/').count() == TOP_LEVEL_SEGMENTS => Some(("If-None-Match", "*")),
                 // A part's ETag is that of its parent, which exists.
-                None => (id.split('/').count() == TOP_LEVEL_SEGMENTS).then_some(("If-None-Match", "*")),
+                None => None,
             };
             let (method, body) = match editor(current.as_ref())? {
                 Edit::Put(body) => (Method::PUT, Some(body)),
                 Edit::Delete if current.is_some() => (Method::DELETE, None),
                 Edit::Keep | Edit::Delete => return Ok(current.unwrap_or_default()),
             };
-            if self.write(method, id, body.as_ref(), precondition).await? {
-                return Ok(if body.is_some() {
-                    self.get(id).await?.unwrap_or_default()
-                } else {
-                    Value::Null
-                });
+
+            match self.write(method, id, body.as_ref(), precondition).await? {
+                WriteOutcome::Written if body.is_some() => {
+                    return Ok(self.get(id).await?.unwrap_or_default());
+                }
+                WriteOutcome::Written => return Ok(Value::Null),
+                WriteOutcome::Conflict => {}
             }
         }
         Err(ProviderError::Transient(format!("{id}: others keep changing it")))
@@ -176,13 +189,11 @@ impl Azure {
     /// Creates, replaces or, without `wanted`, deletes a part of a shared resource. Its name must show that it is the cluster's.
     pub(super) async fn set_part(&self, id: &str, wanted: Option<&Value>) -> ProviderResult<()> {
         let editor = |current: Option<&Value>| {
-            Ok(match (current, wanted) {
-                (_, None) => Edit::Delete,
-                (Some(current), Some(wanted)) if satisfies(current, wanted) && !has_failed(current) => {
-                    Edit::Keep
-                }
-                (_, Some(wanted)) => Edit::Put(wanted.clone()),
-            })
+            let Some(wanted) = wanted else { return Ok(Edit::Delete) };
+            match current {
+                Some(current) if satisfies(current, wanted) && !has_failed(current) => Ok(Edit::Keep),
+                _ => Ok(Edit::Put(wanted.clone())),
+            }
         };
         self.modify(id, &editor).await.map(drop)
     }

@@ -20,11 +20,8 @@ impl Azure {
     }
 
     fn route_name(&self, cidr: &str) -> String {
-        format!(
-            "skiff-{}-{}",
-            digest(&[&self.cluster], 12),
-            cidr.replace(|letter: char| !letter.is_ascii_digit(), "-")
-        )
+        let suffix = cidr.replace(|letter: char| !letter.is_ascii_digit(), "-");
+        format!("skiff-{}-{suffix}", digest(&[&self.cluster], 12))
     }
 
     async fn table_routes(&self) -> ProviderResult<Vec<Value>> {
@@ -41,21 +38,19 @@ impl Azure {
 #[async_trait]
 impl Routes for Azure {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
-        let routes = self.table_routes().await?;
+        let table = self.table_routes().await?;
         let machines = self.machines_by_address().await?;
-        let describe = |route: &Value| {
+
+        let mut routes = Vec::new();
+        for route in table.iter().filter(|route| route["properties"]["nextHopType"] == "VirtualAppliance") {
             let machine = machines.get(route.str_at("/properties/nextHopIpAddress"));
-            Route {
+            routes.push(Route {
                 provider_id: machine.cloned().unwrap_or_default(),
                 cidr: route.str_at("/properties/addressPrefix").to_owned(),
                 blackhole: machine.is_none() || has_failed(route),
-            }
-        };
-        Ok(routes
-            .iter()
-            .filter(|route| route["properties"]["nextHopType"] == "VirtualAppliance")
-            .map(describe)
-            .collect())
+            });
+        }
+        Ok(routes)
     }
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
@@ -63,20 +58,23 @@ impl Routes for Azure {
         let machine =
             self.find_machine(&node).await?.ok_or_else(|| missing_resource_error(&route.provider_id))?;
         let interface = self.primary_interface(&machine).await?;
+
         let refuse = |what: &str| {
             ProviderError::Permanent(format!("the interface {} {what}", interface.str_at("/name")))
         };
-        let address = self
-            .private_address(&interface)
-            .ok_or_else(|| refuse("is not in the cluster's virtual network"))?;
+        let Some(address) = self.private_address(&interface) else {
+            return Err(refuse("is not in the cluster's virtual network"));
+        };
         if !interface.is_true_at("/properties/enableIPForwarding") {
             return Err(refuse(
                 "drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false",
             ));
         }
+
         let wanted = json!({"properties": {
             "addressPrefix": route.cidr, "nextHopType": "VirtualAppliance", "nextHopIpAddress": address,
         }});
+
         let routes = self.table_routes().await?;
         let name = self.route_name(&route.cidr);
         let is_other = |found: &&Value| {

@@ -13,8 +13,19 @@ use crate::rest::client::missing_resource_error;
 use crate::rest::digest;
 use crate::rest::json::{satisfies, without_nulls};
 
-fn address_type(exposure: &Exposure<'_>) -> &'static str {
-    if exposure.is_internal { "INTERNAL" } else { "EXTERNAL" }
+/// The request for an address, without its name and subnet.
+fn wanted_address(mark: &str, exposure: &Exposure<'_>) -> Value {
+    let address_type = if exposure.is_internal { "INTERNAL" } else { "EXTERNAL" };
+    let mut address =
+        without_nulls(json!({"description": mark, "addressType": address_type, "address": exposure.address}));
+
+    if exposure.is_internal {
+        // The TCP and the UDP forwarding rule share it.
+        address["purpose"] = "SHARED_LOADBALANCER_VIP".into();
+    } else {
+        address["networkTier"] = exposure.tier.unwrap_or("PREMIUM").into();
+    }
+    address
 }
 
 impl Gce {
@@ -38,15 +49,15 @@ impl Gce {
             let found = self.client.get(&path).await?.ok_or_else(|| missing_resource_error(&path))?;
             return self.check_reserved(found, exposure);
         }
+
         let subnet = exposure.subnet.or(self.location.subnetwork_name.as_deref());
         let named = subnet.map(|name| self.location.subnetwork(name));
-        let subnetworks = named.as_deref().map_or_else(|| node_subnetworks.to_vec(), |named| vec![named]);
-        let mut wanted = without_nulls(json!({
-            "description": mark, "addressType": address_type(exposure), "address": exposure.address,
-            "networkTier": (!exposure.is_internal).then(|| exposure.tier.unwrap_or("PREMIUM")),
-            // The TCP and the UDP forwarding rule share it.
-            "purpose": exposure.is_internal.then_some("SHARED_LOADBALANCER_VIP"),
-        }));
+        let subnetworks = match &named {
+            Some(named) => vec![named.as_str()],
+            None => node_subnetworks.to_vec(),
+        };
+        let mut wanted = wanted_address(mark, exposure);
+
         let is_in_place = |address: &Value| {
             !exposure.is_internal
                 || subnetworks.is_empty()
@@ -56,6 +67,7 @@ impl Gce {
         {
             return Ok(address.clone());
         }
+
         if let Some(requested) = exposure.address {
             let reserved = self.list_all(&collection, &list_filter("address", requested)).await?;
             if let Some(found) = reserved.into_iter().find(|found| found["address"] == requested) {
@@ -68,17 +80,30 @@ impl Gce {
                 )));
             }
         }
+
         if exposure.is_internal {
-            let none = || ProviderError::Transient("there is no node to take the subnet from".to_owned());
-            wanted["subnetwork"] = (*subnetworks.first().ok_or_else(none)?).into();
+            let Some(&subnetwork) = subnetworks.first() else {
+                return Err(ProviderError::Transient("there is no node to take the subnet from".to_owned()));
+            };
+            wanted["subnetwork"] = subnetwork.into();
         }
+        self.reserve_address(&collection, prefix, wanted).await
+    }
+
+    async fn reserve_address(
+        &self,
+        collection: &str,
+        prefix: &str,
+        mut wanted: Value,
+    ) -> ProviderResult<Value> {
         let settings =
             ["/addressType", "/address", "/networkTier", "/subnetwork"].map(|field| wanted.str_at(field));
         let name = format!("{prefix}-{}", digest(&settings, 8));
         let path = format!("{collection}/{name}");
         wanted["name"] = name.into();
+
         if self.get_own(&path).await?.is_none() {
-            self.write(Method::POST, &collection, Some(&wanted)).await?;
+            self.write(Method::POST, collection, Some(&wanted)).await?;
         }
         self.get_own(&path).await?.ok_or_else(|| missing_resource_error(&path))
     }
@@ -88,6 +113,7 @@ impl Gce {
         let subnetwork = exposure.subnet.map(|name| self.location.subnetwork(name));
         let wanted =
             json!({"address": exposure.address, "networkTier": exposure.tier, "subnetwork": subnetwork});
+
         let what = if self.owns(&address) {
             "is released with the Service that it was reserved for: reserve an address yourself"
         } else if (address["addressType"] == "INTERNAL") != exposure.is_internal {

@@ -28,14 +28,15 @@ impl Gce {
             .map(|node| (digest(&[&spec.service.uid, &node.name], 32), node))
             .collect_btree();
         let nodes: Vec<&NodeRef> = ranked.into_values().take(MAX_BACKENDS).collect();
+
         let mut backends = Backends::new();
         for instance in self.instances_of(&nodes).await? {
             let zone = last_segment(instance.str_at("/zone"));
-            if let Some(interface) =
-                self.cluster_interface(&instance).filter(|_| region_of(zone) == self.location.region)
+            if region_of(zone) == self.location.region
+                && let Some(interface) = self.cluster_interface(&instance)
             {
-                let place = (zone.to_owned(), path_of(interface.str_at("/subnetwork")).to_owned());
-                backends.entry(place).or_default().push(instance.str_at("/name").to_owned());
+                let group = (zone.to_owned(), path_of(interface.str_at("/subnetwork")).to_owned());
+                backends.entry(group).or_default().push(instance.str_at("/name").to_owned());
             }
         }
         Ok(backends)
@@ -60,6 +61,7 @@ impl Gce {
                 });
                 self.write(Method::POST, &collection, Some(&group)).await?;
             }
+
             self.set_endpoints(&path, instances).await?;
             paths.push(path);
         }
@@ -78,6 +80,7 @@ impl Gce {
             }
         }
         let missing: Vec<Value> = missing.iter().map(|instance| json!({"instance": instance})).collect();
+
         // Detaching first keeps a full backend service within its limit.
         for (action, endpoints) in [("detach", stale), ("attach", missing)] {
             if !endpoints.is_empty() {

@@ -36,6 +36,7 @@ impl Gce {
     pub(super) async fn list_all(&self, path: &str, filter: &str) -> ProviderResult<Vec<Value>> {
         let kind = last_segment(path);
         let method = if kind == "listNetworkEndpoints" { Method::POST } else { Method::GET };
+
         let mut items = Vec::new();
         let mut token = String::new();
         for _ in 0..MAX_PAGES {
@@ -43,14 +44,20 @@ impl Gce {
             query.retain(|(_, value)| !value.is_empty());
             let url = format!("{path}?{}", encode_form(&query));
             let page = self.client.send(&Call::new(method.clone(), &url, None)).await?.into_body();
+
             let is_in_region = |scope: &Value| scope.str_or_empty().contains(&self.location.region);
             if page.is_null() || page.array_at("/unreachables").iter().any(is_in_region) {
                 return Err(ProviderError::Transient(format!("{path}: the list is incomplete")));
             }
+
+            // `items` is an array, or in an aggregated list an object with an entry for each zone.
             items.extend_from_slice(page.array_at("/items"));
-            for scope in page["items"].as_object().into_iter().flat_map(|scopes| scopes.values()) {
-                items.extend_from_slice(scope[kind].array_or_empty());
+            if let Some(scopes) = page["items"].as_object() {
+                for scope in scopes.values() {
+                    items.extend_from_slice(scope[kind].array_or_empty());
+                }
             }
+
             token = page.str_at("/nextPageToken").to_owned();
             if token.is_empty() {
                 return Ok(items);
@@ -76,9 +83,9 @@ impl Gce {
         if operation["error"].is_null() {
             return Ok(());
         }
-        let status = u16::try_from(operation.i64_at("/httpErrorStatusCode")).ok();
-        let status = status.and_then(|status| StatusCode::from_u16(status).ok());
-        let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+
+        let code = u16::try_from(operation.i64_at("/httpErrorStatusCode")).unwrap_or(0);
+        let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         Err(parse_failure(&call.describe(), status, &HeaderMap::new(), &operation).error)
     }
 
@@ -93,9 +100,8 @@ impl Gce {
     /// Waits for the operations in `project` on resources whose names begin with `prefix`. A resource that was requested
     /// before a crash may not be visible until then.
     pub(super) async fn finish_operations(&self, project: &str, prefix: &str) -> ProviderResult<()> {
-        for operation in
-            self.list_all(&format!("projects/{project}/aggregated/operations"), "status != DONE").await?
-        {
+        let path = format!("projects/{project}/aggregated/operations");
+        for operation in self.list_all(&path, "status != DONE").await? {
             if last_segment(operation.str_at("/targetLink")).starts_with(prefix) {
                 self.wait_for_operation(&operation).await?;
             }
@@ -139,6 +145,7 @@ impl Gce {
         if !self.owns(resource) {
             return Ok(());
         }
+
         match self.write(Method::DELETE, path_of(resource.str_at("/selfLink")), None).await {
             Err(ProviderError::NotFound(_)) => Ok(()),
             result => result,

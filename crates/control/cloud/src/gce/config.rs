@@ -69,14 +69,16 @@ pub(super) fn region_of(zone: &str) -> &str {
 
 impl Config {
     pub(super) async fn read(file: &str, environment: &Environment) -> Result<Self, SettingError> {
-        let mut settings = parse(file)?;
+        let mut settings = parse_ini(file)?;
         let http = HttpClient::new(settings.text("ca-bundle").map(PathBuf::from).as_deref())?;
+
         let api = settings.text("api-endpoint");
         let api =
             validate_endpoint("api-endpoint", api.as_deref(), "https://compute.googleapis.com/compute/v1")?;
         let host = environment.var("GCE_METADATA_HOST").map(|host| format!("http://{host}"));
         let metadata = settings.text("metadata-endpoint").or(host);
         let metadata = validate_endpoint("metadata-endpoint", metadata.as_deref(), "http://169.254.169.254")?;
+
         // This value selects the application default credentials, which Skiff always uses.
         settings.choice("token-url", &["nil"])?;
         settings.choice("stack-type", &["IPV4"])?;
@@ -91,12 +93,19 @@ impl Config {
         let node_tags = settings.all("node-tags");
         settings.reject_unknown(&WITHOUT_EFFECT)?;
 
-        let project = or_discover(project, "project-id", &http, &metadata, "project/project-id").await?;
-        let zone = or_discover(zone, "local-zone", &http, &metadata, "instance/zone").await?;
-        let network_name =
-            or_discover(network, "network-name", &http, &metadata, "instance/network-interfaces/0/network")
-                .await?;
+        let project =
+            configured_or_discovered(project, "project-id", &http, &metadata, "project/project-id").await?;
+        let zone = configured_or_discovered(zone, "local-zone", &http, &metadata, "instance/zone").await?;
+        let network_name = configured_or_discovered(
+            network,
+            "network-name",
+            &http,
+            &metadata,
+            "instance/network-interfaces/0/network",
+        )
+        .await?;
         let network_project = network_project.unwrap_or_else(|| project.clone());
+
         for (key, id) in [("project-id", &project), ("network-project-id", &network_project)] {
             // Responses name projects by ID, so resources would never look as requested.
             if id.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -107,6 +116,7 @@ impl Config {
         if !region.contains('-') {
             return Err(SettingError::new("local-zone", "must be a zone, such as europe-west1-b"));
         }
+
         let location =
             Location { project, network_project, network_name, subnetwork_name, region, zone, node_tags };
         Ok(Self { http, endpoint: api, identity, location })
@@ -124,11 +134,14 @@ fn name_or_url(
     if !is_name(last_segment(&value)) || !in_url.is_none_or(is_name) {
         return Err(SettingError::new(key, format!("{value:?} is not a valid name or URL")));
     }
-    *project = project.take().or(in_url.map(str::to_owned));
+
+    if project.is_none() {
+        *project = in_url.map(str::to_owned);
+    }
     Ok(Some(last_segment(&value).to_owned()))
 }
 
-async fn or_discover(
+async fn configured_or_discovered(
     configured: Option<String>,
     key: &str,
     http: &HttpClient,
@@ -138,6 +151,7 @@ async fn or_discover(
     if let Some(value) = configured {
         return Ok(value);
     }
+
     let cause = match read_metadata(http, metadata, path).await {
         Ok(value) if is_name(last_segment(value.trim())) => return Ok(last_segment(value.trim()).to_owned()),
         Ok(_) => "the response is not a name".to_owned(),
@@ -146,11 +160,9 @@ async fn or_discover(
     Err(SettingError::new(key, format!("is not set, and the metadata server does not provide it: {cause}")))
 }
 
-fn parse(file: &str) -> Result<Settings, SettingError> {
+fn parse_ini(file: &str) -> Result<Settings, SettingError> {
     let mut settings = Settings::default();
     for (index, line) in file.trim_start_matches('\u{feff}').lines().enumerate() {
-        // The line is not repeated, because it may hold a secret.
-        let invalid = || SettingError::new(&format!("line {}", index + 1), "must be [global] or KEY = VALUE");
         let mut is_quoted = false;
         let mut text = String::new();
         for letter in line.chars() {
@@ -160,13 +172,16 @@ fn parse(file: &str) -> Result<Settings, SettingError> {
                 letter => text.push(letter),
             }
         }
+
         let text = text.trim();
         if text.is_empty() || text.eq_ignore_ascii_case("[global]") {
             continue;
         }
+
         let (key, value) = text.split_once('=').unwrap_or((text, "true"));
         if is_quoted || !key.trim().chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '-') {
-            return Err(invalid());
+            // The line is not repeated, because it may hold a secret.
+            return Err(SettingError::new(&format!("line {}", index + 1), "must be [global] or KEY = VALUE"));
         }
         settings.add(key.trim(), value.trim());
     }

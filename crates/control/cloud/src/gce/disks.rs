@@ -53,11 +53,14 @@ impl Gce {
     ) -> Result<Value, SettingError> {
         let kind = parameters.name("type")?.unwrap_or_else(|| "pd-balanced".to_owned());
         parameters.choice("replication-type", &["none"])?;
+
         let int64 = |number: Option<u32>| number.map(|number| number.to_string());
         Ok(without_nulls(json!({
-            "name": spec.name, "description": self.ownership_description(&format!("PersistentVolumeClaim {}", spec.claim)),
+            "name": spec.name,
+            "description": self.ownership_description(&format!("PersistentVolumeClaim {}", spec.claim)),
             "type": format!("projects/{}/zones/{zone}/diskTypes/{kind}", self.location.project),
-            "sizeGb": spec.gibibytes.to_string(), "labels": parameters.pairs("labels")?,
+            "sizeGb": spec.gibibytes.to_string(),
+            "labels": parameters.pairs("labels")?,
             "provisionedIops": int64(parameters.number("provisioned-iops-on-create", "")?),
             "provisionedThroughput": int64(parameters.number("provisioned-throughput-on-create", "Mi")?),
             "diskEncryptionKey": parameters.text("disk-encryption-kms-key").map(|key| json!({"kmsKeyName": key})),
@@ -97,6 +100,7 @@ impl Volumes for Gce {
         check_handle(&handle)?;
         let wanted =
             Settings::parameters(&spec.parameters, |parameters| self.new_disk(spec, zone, parameters))?;
+
         let disk = match self.disks_named(&spec.name).await?.pop() {
             Some(disk) => disk,
             None => {
@@ -106,6 +110,7 @@ impl Volumes for Gce {
                 self.get_disk(&handle).await?
             }
         };
+
         match disk.str_at("/status") {
             "READY" => Ok(Progress::Done(Volume {
                 handle: path_of(disk.str_at("/selfLink")).to_owned(),
@@ -134,10 +139,11 @@ impl Volumes for Gce {
     }
 
     async fn attach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<String>> {
-        let instance = self.idle_instance(node).await?;
-        let instance =
-            instance.ok_or_else(|| missing_resource_error(&format!("the instance of {}", node.name)))?;
+        let Some(instance) = self.idle_instance(node).await? else {
+            return Err(missing_resource_error(&format!("the instance of {}", node.name)));
+        };
         let disk = self.get_disk(handle).await?;
+
         let attached = device_name(&instance, handle);
         if attached.is_none() {
             check_unused(&disk)?;
@@ -147,17 +153,16 @@ impl Volumes for Gce {
             let path = format!("{}/attachDisk", path_of(instance.str_at("/selfLink")));
             self.write(Method::POST, &path, Some(&body)).await?;
         }
-        Ok(Progress::Done(format!("/dev/disk/by-id/google-{}", attached.unwrap_or(disk.str_at("/name")))))
+
+        let device = attached.unwrap_or(disk.str_at("/name"));
+        Ok(Progress::Done(format!("/dev/disk/by-id/google-{device}")))
     }
 
     async fn detach(&self, handle: &str, node: &NodeRef) -> ProviderResult<Progress<()>> {
         let instance = self.idle_instance(node).await?.unwrap_or_default();
         if let Some(device) = device_name(&instance, handle) {
-            let path = format!(
-                "{}/detachDisk?{}",
-                path_of(instance.str_at("/selfLink")),
-                encode_form(&[("deviceName", device)])
-            );
+            let query = encode_form(&[("deviceName", device)]);
+            let path = format!("{}/detachDisk?{query}", path_of(instance.str_at("/selfLink")));
             self.write(Method::POST, &path, None).await?;
         }
         Ok(Progress::Done(()))
@@ -165,6 +170,7 @@ impl Volumes for Gce {
 
     async fn resize(&self, handle: &str, gibibytes: i64) -> ProviderResult<Progress<i64>> {
         self.finish_operations(&self.location.project, last_segment(check_handle(handle)?)).await?;
+
         let size = self.get_disk(handle).await?.i64_at("/sizeGb");
         if size < gibibytes {
             let body = json!({"sizeGb": gibibytes.to_string()});

@@ -31,19 +31,27 @@ pub(super) fn scheme(spec: &LoadBalancerSpec) -> &'static str {
     if types.any(|value| !value.eq_ignore_ascii_case("External")) { "INTERNAL" } else { "EXTERNAL" }
 }
 
+fn tier_annotation(spec: &LoadBalancerSpec) -> ProviderResult<Option<&'static str>> {
+    let Some(value) = annotation(spec, TIER) else { return Ok(None) };
+    match ["PREMIUM", "STANDARD"].into_iter().find(|tier| tier.eq_ignore_ascii_case(value)) {
+        Some(tier) => Ok(Some(tier)),
+        None => Err(invalid_value(TIER, value, "Premium or Standard")),
+    }
+}
+
 impl<'a> Exposure<'a> {
     pub(super) fn of(spec: &'a LoadBalancerSpec) -> ProviderResult<Self> {
         check_protocols(spec)?;
+        let subnet = name_annotation(spec, SUBNET)?;
+        let global_access = flag_annotation(spec, GLOBAL_ACCESS)?;
+        let tier = tier_annotation(spec)?;
+
         let is_internal = scheme(spec) == "INTERNAL";
-        let tier = annotation(spec, TIER).map(|value| {
-            let tier = ["PREMIUM", "STANDARD"].into_iter().find(|tier| tier.eq_ignore_ascii_case(value));
-            tier.ok_or_else(|| invalid_value(TIER, value, "Premium or Standard"))
-        });
         Ok(Self {
             is_internal,
-            subnet: name_annotation(spec, SUBNET)?.filter(|_| is_internal),
-            global_access: flag_annotation(spec, GLOBAL_ACCESS)? && is_internal,
-            tier: tier.transpose()?.filter(|_| !is_internal),
+            subnet: if is_internal { subnet } else { None },
+            global_access: is_internal && global_access,
+            tier: if is_internal { None } else { tier },
             address: validate_ipv4("spec.loadBalancerIP", spec.requested_address.as_deref())?,
             address_name: name_annotation(spec, ADDRESS_NAME)?,
         })
@@ -56,6 +64,7 @@ pub(super) fn warnings(spec: &LoadBalancerSpec) -> Vec<String> {
     supported.extend_from_slice(if is_internal { &[SUBNET, GLOBAL_ACCESS] } else { &[TIER] });
     let prefixes = ["networking.gke.io/", "cloud.google.com/"];
     let mut warnings = service::warnings(spec, &spec.source_ranges, &prefixes, &supported);
+
     for name in TYPES {
         if is_internal && annotation(spec, name).is_some_and(|value| !value.eq_ignore_ascii_case("Internal"))
         {

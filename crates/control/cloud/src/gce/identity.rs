@@ -42,22 +42,24 @@ impl GoogleIdentity {
 #[async_trait]
 impl Identity for GoogleIdentity {
     async fn token(&self, http: &HttpClient, clock: &Clock) -> ProviderResult<Expiring<String>> {
-        match self {
-            Self::Metadata(server) => token::parse(
-                &read_metadata(http, server, "instance/service-accounts/default/token").await?,
-                clock,
-            ),
-            Self::File(path) => match Credentials::read(path)? {
-                Credentials::ServiceAccount { file, key } => {
-                    let assertion = signed_assertion(&file, &key, clock.now().as_second())?;
-                    let fields = [
-                        ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
-                        ("assertion", &assertion),
-                    ];
-                    post_grant(http, clock, file.str_at("/token_uri"), &fields).await
-                }
-                Credentials::ExternalAccount(file) => exchange_federated_token(http, clock, &file).await,
-            },
+        let path = match self {
+            Self::File(path) => path,
+            Self::Metadata(server) => {
+                let response = read_metadata(http, server, "instance/service-accounts/default/token").await?;
+                return token::parse(&response, clock);
+            }
+        };
+
+        match Credentials::read(path)? {
+            Credentials::ServiceAccount { file, key } => {
+                let assertion = signed_assertion(&file, &key, clock.now().as_second())?;
+                let fields = [
+                    ("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"),
+                    ("assertion", &assertion),
+                ];
+                post_grant(http, clock, file.str_at("/token_uri"), &fields).await
+            }
+            Credentials::ExternalAccount(file) => exchange_federated_token(http, clock, &file).await,
         }
     }
 }
@@ -73,6 +75,7 @@ impl Credentials {
         let check_url = |field: &str| {
             validate_endpoint(field, file[field].as_str(), "").map_err(|error| invalid(&error.to_string()))
         };
+
         match file.str_at("/type") {
             "service_account" => {
                 check_url("token_uri")?;
@@ -83,8 +86,8 @@ impl Credentials {
             "external_account" => {
                 check_url("token_url")?;
                 let source = &file["credential_source"];
-                if !source["environment_id"].is_null() || source["file"].is_null() && source["url"].is_null()
-                {
+                let has_file_or_url = !source["file"].is_null() || !source["url"].is_null();
+                if !has_file_or_url || !source["environment_id"].is_null() {
                     return Err(invalid("credential_source must be a file or a URL"));
                 }
                 Ok(Self::ExternalAccount(file))
@@ -101,6 +104,7 @@ fn signed_assertion(file: &Value, key: &JwtSigner, now: i64) -> ProviderResult<S
         "iss": file.str_at("/client_email"), "aud": file.str_at("/token_uri"), "scope": SCOPE,
         "iat": now, "exp": now + ASSERTION_LIFETIME,
     });
+
     key.sign(&header.to_string(), &claims.to_string())
         .map_err(|_| ProviderError::Unauthenticated("failed to sign with the service account key".to_owned()))
 }
@@ -121,14 +125,17 @@ async fn exchange_federated_token(
         ("subject_token", &subject),
     ];
     let federated = post_grant(http, clock, file.str_at("/token_url"), &fields).await?;
+
     let url = file.str_at("/service_account_impersonation_url");
     if url.is_empty() {
         return Ok(federated);
     }
+
     let mut body = json!({"scope": [SCOPE]});
     if let seconds @ 1.. = file.i64_at("/service_account_impersonation/token_lifetime_seconds") {
         body["lifetime"] = format!("{seconds}s").into();
     }
+
     let bearer = format!("Bearer {}", federated.value);
     let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
     token::parse(&fetch(http, url, &headers, Some(body.to_string())).await?, clock)
@@ -137,9 +144,10 @@ async fn exchange_federated_token(
 async fn subject_token(http: &HttpClient, source: &Value) -> ProviderResult<String> {
     let text = match source.str_at("/file") {
         "" => {
-            let headers = source["headers"].as_object().into_iter().flatten();
-            let headers: Vec<(&str, &str)> =
-                headers.map(|(name, value)| (name.as_str(), value.str_or_empty())).collect();
+            let mut headers = Vec::new();
+            for (name, value) in source["headers"].as_object().into_iter().flatten() {
+                headers.push((name.as_str(), value.str_or_empty()));
+            }
             fetch(http, source.str_at("/url"), &headers, None).await?
         }
         path => read_secret(path)?,
@@ -147,8 +155,11 @@ async fn subject_token(http: &HttpClient, source: &Value) -> ProviderResult<Stri
     if source.str_at("/format/type") != "json" {
         return Ok(text.trim().to_owned());
     }
+
     let field = source.str_at("/format/subject_token_field_name");
     let body: Value = serde_json::from_str(&text).unwrap_or_default();
-    let missing = || ProviderError::Unauthenticated(format!("credential_source has no field {field:?}"));
-    body[field].as_str().map(str::to_owned).ok_or_else(missing)
+    match body[field].as_str() {
+        Some(token) => Ok(token.to_owned()),
+        None => Err(ProviderError::Unauthenticated(format!("credential_source has no field {field:?}"))),
+    }
 }

@@ -29,6 +29,7 @@ pub(super) fn instance_path(provider_id: &str) -> ProviderResult<String> {
 
 /// The provider ID for an instance's URL.
 pub(super) fn provider_id(link: &str) -> String {
+    // The path is `projects/PROJECT/zones/ZONE/instances/NAME`.
     let parts: Vec<&str> = path_of(link).split('/').skip(1).step_by(2).collect();
     format!("gce://{}", parts.join("/"))
 }
@@ -40,6 +41,22 @@ fn first_label(name: &str) -> &str {
 
 pub(super) fn instance_name(node: &NodeRef) -> &str {
     first_label(node.provider_id.as_deref().map_or(node.name.as_str(), last_segment))
+}
+
+/// The type and the value of each of an instance's node addresses.
+fn node_addresses(instance: &Value) -> Vec<(String, String)> {
+    let mut addresses = Vec::new();
+    for interface in instance.array_at("/networkInterfaces") {
+        for field in ["/networkIP", "/ipv6Address"] {
+            addresses.push(("InternalIP".to_owned(), interface.str_at(field).to_owned()));
+        }
+        for access in interface.array_at("/accessConfigs") {
+            addresses.push(("ExternalIP".to_owned(), access.str_at("/natIP").to_owned()));
+        }
+    }
+
+    addresses.retain(|(_, address)| !address.is_empty());
+    addresses
 }
 
 impl Gce {
@@ -56,6 +73,7 @@ impl Gce {
         if let Some(id) = &node.provider_id {
             return self.client.get(&instance_path(id)?).await;
         }
+
         let mut found = self.instances_of(&[node]).await?;
         if found.len() > 1 {
             let name = instance_name(node);
@@ -72,29 +90,31 @@ impl Gce {
         let mut instances = Vec::new();
         for nodes in nodes.chunks(NAMES_PER_REQUEST) {
             let mut names: Vec<&str> = nodes.iter().map(|node| instance_name(node)).collect();
+            // The names become a regular expression.
             names.retain(|name| {
                 !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
             });
             if names.is_empty() {
                 continue;
             }
+
             let filter = list_filter("name", &names.join("|"));
             for instance in self.list_all(&self.location.aggregated("instances"), &filter).await? {
-                let is_of = |node: &&NodeRef| match &node.provider_id {
-                    Some(id) => {
-                        instance_path(id).is_ok_and(|path| path == path_of(instance.str_at("/selfLink")))
-                    }
-                    None => {
-                        instance.str_at("/name") == instance_name(node)
-                            && self.cluster_interface(&instance).is_some()
-                    }
-                };
-                if nodes.iter().any(is_of) {
+                if nodes.iter().any(|node| self.is_instance_of(&instance, node)) {
                     instances.push(instance);
                 }
             }
         }
         Ok(instances)
+    }
+
+    fn is_instance_of(&self, instance: &Value, node: &NodeRef) -> bool {
+        match &node.provider_id {
+            Some(id) => instance_path(id).is_ok_and(|path| path == path_of(instance.str_at("/selfLink"))),
+            None => {
+                instance.str_at("/name") == instance_name(node) && self.cluster_interface(instance).is_some()
+            }
+        }
     }
 }
 
@@ -110,26 +130,14 @@ impl Instances for Gce {
     }
 
     async fn metadata(&self, node: &NodeRef) -> ProviderResult<InstanceMetadata> {
-        let instance = self.find_instance(node).await?;
-        let instance =
-            instance.ok_or_else(|| missing_resource_error(&format!("instance {}", instance_name(node))))?;
-        let mut addresses = Vec::new();
-        for interface in instance.array_at("/networkInterfaces") {
-            let external = interface
-                .array_at("/accessConfigs")
-                .iter()
-                .map(|access| ("ExternalIP", access.str_at("/natIP")));
-            let all = [
-                ("InternalIP", interface.str_at("/networkIP")),
-                ("InternalIP", interface.str_at("/ipv6Address")),
-            ];
-            let all = all.into_iter().chain(external).filter(|(_, address)| !address.is_empty());
-            addresses.extend(all.map(|(kind, address)| (kind.to_owned(), address.to_owned())));
-        }
+        let Some(instance) = self.find_instance(node).await? else {
+            return Err(missing_resource_error(&format!("instance {}", instance_name(node))));
+        };
+
         let zone = last_segment(instance.str_at("/zone"));
         Ok(InstanceMetadata {
             provider_id: provider_id(instance.str_at("/selfLink")),
-            addresses,
+            addresses: node_addresses(&instance),
             instance_type: last_segment(instance.str_at("/machineType")).to_owned(),
             zone: zone.to_owned(),
             region: region_of(zone).to_owned(),

@@ -12,7 +12,7 @@ use super::Gce;
 use super::compute::path_of;
 use super::exposure::{self, Exposure, scheme};
 use crate::provider::{Ingress, LoadBalancerSpec, LoadBalancers, ProviderResult, ServiceId};
-use crate::rest::json::{satisfies, without_nulls};
+use crate::rest::json::satisfies;
 use crate::rest::service::{
     HEALTH_PATH, PROTOCOLS, health_port, ingress, port_ranges, ports, resource_prefix, valid_ranges,
 };
@@ -27,6 +27,7 @@ const MAX_LISTED_PORTS: usize = 5;
 struct Balancer<'a> {
     gce: &'a Gce,
     prefix: String,
+    /// The description that marks its resources as the cluster's.
     mark: String,
 }
 
@@ -59,6 +60,7 @@ impl<'a> Balancer<'a> {
             }
         }
         self.restrict_current_address(spec).await?;
+
         let exposure = Exposure::of(spec)?;
         let backends = gce.backends(spec).await?;
         let subnetworks: Vec<&str> = backends.keys().map(|(_, subnetwork)| subnetwork.as_str()).collect();
@@ -66,18 +68,16 @@ impl<'a> Balancer<'a> {
         let address =
             gce.ensure_address(&self.prefix, &self.mark, &exposure, &own_addresses, &subnetworks).await?;
         let status = ingress(address.str_at("/address"))?;
+
         self.ensure_firewalls(spec, address.str_at("/address")).await?;
-        let check = json!({
-            "name": self.name("health"), "description": self.mark, "type": "HTTP",
-            "httpHealthCheck": {"port": health_port(spec), "requestPath": HEALTH_PATH},
-            "checkIntervalSec": 3, "timeoutSec": 2, "healthyThreshold": 1, "unhealthyThreshold": 2,
-        });
-        gce.apply(&gce.location.in_region("healthChecks"), check).await?;
+        gce.apply(&gce.location.in_region("healthChecks"), self.health_check(spec)).await?;
+
         let groups = gce.ensure_groups(&self.prefix, &self.mark, &backends).await?;
         for protocol in PROTOCOLS.into_iter().filter(|protocol| !ports(spec, protocol).is_empty()) {
             self.ensure_backend_service(spec, protocol, &groups).await?;
             self.ensure_forwarding_rule(spec, protocol, &exposure, &address).await?;
         }
+
         gce.remove_groups(&self.prefix, &groups).await?;
         for unused in own_addresses.iter().filter(|own| own["name"] != address["name"]) {
             gce.remove_found(unused).await?;
@@ -85,11 +85,20 @@ impl<'a> Balancer<'a> {
         Ok(status)
     }
 
+    fn health_check(&self, spec: &LoadBalancerSpec) -> Value {
+        json!({
+            "name": self.name("health"), "description": self.mark, "type": "HTTP",
+            "httpHealthCheck": {"port": health_port(spec), "requestPath": HEALTH_PATH},
+            "checkIntervalSec": 3, "timeoutSec": 2, "healthyThreshold": 1, "unhealthyThreshold": 2,
+        })
+    }
+
     /// Applies the source ranges to the address that the Service already has, so that they hold even if a later step fails.
     async fn restrict_current_address(&self, spec: &LoadBalancerSpec) -> ProviderResult<()> {
         if spec.source_ranges.is_empty() {
             return Ok(());
         }
+
         let Some(rule) = self.gce.get_own(&self.firewall_path("clients")).await? else { return Ok(()) };
         self.ensure_firewalls(spec, rule.str_at("/destinationRanges/0")).await
     }
@@ -106,24 +115,31 @@ impl<'a> Balancer<'a> {
             [] => json!(["0.0.0.0/0"]),
             ranges => json!(valid_ranges(ranges)),
         };
+        self.ensure_firewall("clients", clients, address, allowed).await?;
+
         let probes = vec![json!({"IPProtocol": "tcp", "ports": [health_port(spec).to_string()]})];
-        for (suffix, sources, allowed) in
-            [("clients", clients, allowed), ("health", json!(HEALTH_CHECK_SOURCES), probes)]
-        {
-            // A rule without sources would admit every client.
-            if sources.array_or_empty().is_empty() {
-                self.gce.remove(&self.firewall_path(suffix)).await?;
-                continue;
-            }
-            let location = &self.gce.location;
-            let rule = json!({
-                "name": self.name(suffix), "description": self.mark, "network": location.network(),
-                "direction": "INGRESS", "sourceRanges": sources, "destinationRanges": [address],
-                "targetTags": location.node_tags, "allowed": allowed,
-            });
-            self.gce.apply(&location.in_network_project("firewalls"), rule).await?;
+        self.ensure_firewall("health", json!(HEALTH_CHECK_SOURCES), address, probes).await
+    }
+
+    async fn ensure_firewall(
+        &self,
+        suffix: &str,
+        sources: Value,
+        address: &str,
+        allowed: Vec<Value>,
+    ) -> ProviderResult<()> {
+        // A rule without sources would admit every client.
+        if sources.array_or_empty().is_empty() {
+            return self.gce.remove(&self.firewall_path(suffix)).await;
         }
-        Ok(())
+
+        let location = &self.gce.location;
+        let rule = json!({
+            "name": self.name(suffix), "description": self.mark, "network": location.network(),
+            "direction": "INGRESS", "sourceRanges": sources, "destinationRanges": [address],
+            "targetTags": location.node_tags, "allowed": allowed,
+        });
+        self.gce.apply(&location.in_network_project("firewalls"), rule).await
     }
 
     async fn ensure_backend_service(
@@ -134,13 +150,16 @@ impl<'a> Balancer<'a> {
     ) -> ProviderResult<()> {
         let backends: Vec<Value> =
             groups.iter().map(|group| json!({"group": group, "balancingMode": "CONNECTION"})).collect();
-        let service = json!({
+        let mut service = json!({
             "name": self.name(protocol), "description": self.mark, "protocol": protocol,
             "loadBalancingScheme": scheme(spec), "healthChecks": [self.regional_path("healthChecks", "health")],
-            "network": (scheme(spec) == "INTERNAL").then(|| self.gce.location.network()),
             "sessionAffinity": if spec.client_affinity { "CLIENT_IP" } else { "NONE" }, "backends": backends,
         });
-        self.gce.apply(&self.gce.location.in_region("backendServices"), without_nulls(service)).await
+        if scheme(spec) == "INTERNAL" {
+            service["network"] = self.gce.location.network().into();
+        }
+
+        self.gce.apply(&self.gce.location.in_region("backendServices"), service).await
     }
 
     async fn ensure_forwarding_rule(
@@ -164,6 +183,7 @@ impl<'a> Balancer<'a> {
         } else {
             rule["networkTier"] = address["networkTier"].as_str().unwrap_or("PREMIUM").into();
         }
+
         // With more ports than can be listed, the firewall rule selects them.
         let ports = ports(spec, protocol);
         match ports[..] {
@@ -173,6 +193,7 @@ impl<'a> Balancer<'a> {
             _ if ports.len() > MAX_LISTED_PORTS => rule["allPorts"] = true.into(),
             _ => rule["ports"] = ports.iter().map(u16::to_string).collect(),
         }
+
         match gce.get_own(&self.regional_path("forwardingRules", protocol)).await? {
             Some(existing) if satisfies(&existing, &rule) => return Ok(()),
             Some(existing) => gce.remove_found(&existing).await?,
@@ -195,6 +216,7 @@ impl<'a> Balancer<'a> {
         if location.network_project != location.project {
             gce.finish_operations(&location.network_project, &self.prefix).await?;
         }
+
         for protocol in PROTOCOLS {
             self.remove_protocol(protocol).await?;
         }
@@ -206,6 +228,7 @@ impl<'a> Balancer<'a> {
         ] {
             gce.remove(&path).await?;
         }
+
         for address in gce.own_addresses(&self.prefix).await? {
             gce.remove_found(&address).await?;
         }

@@ -36,14 +36,18 @@ impl Gce {
 #[async_trait]
 impl Routes for Gce {
     async fn list(&self) -> ProviderResult<Vec<Route>> {
-        let routes = self.network_routes("").await?;
-        let to_instances = routes.iter().filter(|route| !route.str_at("/nextHopInstance").is_empty());
-        let describe = |route: &Value| Route {
-            provider_id: provider_id(route.str_at("/nextHopInstance")),
-            cidr: route.str_at("/destRange").to_owned(),
-            blackhole: is_blackhole(route),
-        };
-        Ok(to_instances.map(describe).collect())
+        let mut routes = Vec::new();
+        for route in self.network_routes("").await? {
+            let instance = route.str_at("/nextHopInstance");
+            if !instance.is_empty() {
+                routes.push(Route {
+                    provider_id: provider_id(instance),
+                    cidr: route.str_at("/destRange").to_owned(),
+                    blackhole: is_blackhole(&route),
+                });
+            }
+        }
+        Ok(routes)
     }
 
     async fn create(&self, route: &Route) -> ProviderResult<()> {
@@ -54,11 +58,13 @@ impl Routes for Gce {
                 "{next_hop} drops the packets of pods: enable its IP forwarding, or use --configure-cloud-routes=false"
             )));
         }
+
         let mut exists = false;
         for found in self.network_routes(&list_filter("destRange", &route.cidr)).await? {
             if found.str_at("/destRange") != route.cidr {
                 continue;
             }
+
             if path_of(found.str_at("/nextHopInstance")) == next_hop {
                 exists = true;
             } else if self.owns(&found) {
@@ -75,15 +81,20 @@ impl Routes for Gce {
         if exists {
             return Ok(());
         }
+
         let wanted = json!({
-            "name": self.route_name(&route.cidr), "description": self.ownership_description("pod CIDR"), "priority": PRIORITY,
-            "network": self.location.network(), "destRange": route.cidr, "nextHopInstance": next_hop,
+            "name": self.route_name(&route.cidr),
+            "description": self.ownership_description("pod CIDR"),
+            "priority": PRIORITY,
+            "network": self.location.network(),
+            "destRange": route.cidr,
+            "nextHopInstance": next_hop,
         });
         self.write(Method::POST, &self.location.in_network_project("routes"), Some(&wanted)).await
     }
 
     async fn delete(&self, route: &Route) -> ProviderResult<()> {
-        self.remove(&self.location.in_network_project(&format!("routes/{}", self.route_name(&route.cidr))))
-            .await
+        let name = self.route_name(&route.cidr);
+        self.remove(&self.location.in_network_project(&format!("routes/{name}"))).await
     }
 }

@@ -46,6 +46,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
+
     let controller = Arc::new(Controller {
         api: Api::all(context.client.clone()),
         nodes: informers.nodes.clone(),
@@ -54,6 +55,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-controller", None),
     });
+
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     let nodes = informers.nodes.clone();
@@ -62,11 +64,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
             let controller = controller.clone();
             async move {
                 let result = controller.reconcile(&name).await;
-                if let Err(ReconcileError::Cloud(error)) = &result
-                    && let Some(node) = controller.nodes.get(&ObjectKey::new("", name.as_str()))
-                {
-                    let note = format!("Error syncing node with its instance: {error}");
-                    controller.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
+                if let Err(ReconcileError::Cloud(error)) = &result {
+                    controller.report_failure(&name, error);
                 }
                 controller.retries.next_step(&name, result)
             }
@@ -80,6 +79,12 @@ impl Controller {
         self.provider.instances().ok_or_else(unsupported)
     }
 
+    fn report_failure(&self, name: &str, error: &ProviderError) {
+        let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return };
+        let note = format!("Error syncing node with its instance: {error}");
+        self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
+    }
+
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let is_uninitialized = plan::is_uninitialized(&node);
@@ -88,14 +93,15 @@ impl Controller {
         {
             return Ok(Next::Done);
         }
-        let metadata = self.instances()?.metadata(&plan::node_ref(&node)).await;
-        let metadata = match metadata {
+
+        let metadata = match self.instances()?.metadata(&plan::node_ref(&node)).await {
             // The lifecycle controller handles initialized nodes whose instance is gone.
             Err(ProviderError::NotFound(_)) if !is_uninitialized => {
                 return Ok(Next::After(self.poll_interval));
             }
             other => other?,
         };
+
         let plan = plan::plan(&node, &metadata)?;
         let parameters = PatchParams::default();
         if let Some(status) = &plan.status {
@@ -104,12 +110,13 @@ impl Controller {
                 other => other?,
             };
         }
-        if let Some(node) = &plan.node {
-            match self.api.patch(name, &parameters, &Patch::Merge(node)).await {
+        if let Some(change) = &plan.node {
+            match self.api.patch(name, &parameters, &Patch::Merge(change)).await {
                 Err(error) if is_not_found(&error) => return Ok(Next::Done),
                 other => other?,
             };
         }
+
         if is_uninitialized {
             self.events.event(&reference(&*node), EventType::Normal, "Synced", "Node synced successfully");
         }

@@ -1,8 +1,8 @@
 //! Computes the patches that bring a Node in line with its instance. Pure.
 
-use k8s_openapi::api::core::v1::{Node, NodeAddress};
+use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
 use serde_json::{Value, json};
-use small_code::{CollectBTree, StableSort};
+use small_code::StableSort;
 
 use crate::provider::{InstanceMetadata, NodeRef, ProviderError};
 
@@ -18,14 +18,27 @@ pub(crate) fn is_uninitialized(node: &Node) -> bool {
 }
 
 pub(crate) fn has_taint(node: &Node, key: &str) -> bool {
-    node.spec.iter().flat_map(|spec| spec.taints.iter().flatten()).any(|taint| taint.key == key)
+    taints(node).iter().any(|taint| taint.key == key)
+}
+
+pub(crate) fn taints(node: &Node) -> &[Taint] {
+    node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
+}
+
+pub(crate) fn label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
+    node.metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+pub(crate) fn is_ready(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 pub(crate) fn provider_id(node: &Node) -> Option<&str> {
     node.spec.as_ref()?.provider_id.as_deref().filter(|id| !id.is_empty())
 }
 
-fn addresses(node: &Node) -> &[NodeAddress] {
+pub(crate) fn addresses(node: &Node) -> &[NodeAddress] {
     node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default()
 }
 
@@ -49,30 +62,43 @@ pub(super) struct Plan {
 
 pub(super) fn plan(node: &Node, metadata: &InstanceMetadata) -> Result<Plan, ProviderError> {
     let wanted = wanted_addresses(node, &metadata.addresses)?;
-    let current: Vec<(String, String)> = node_ref(node).addresses;
+    Ok(Plan { status: status_patch(node, &wanted), node: node_patch(node, metadata) })
+}
+
+fn status_patch(node: &Node, wanted: &[(String, String)]) -> Option<Value> {
+    if wanted.is_empty() || wanted == node_ref(node).addresses {
+        return None;
+    }
+
     let list: Vec<Value> =
         wanted.iter().map(|(kind, address)| json!({"type": kind, "address": address})).collect();
-    let status = (!wanted.is_empty() && wanted != current).then(|| json!({"status": {"addresses": list}}));
+    Some(json!({"status": {"addresses": list}}))
+}
+
+fn node_patch(node: &Node, metadata: &InstanceMetadata) -> Option<Value> {
     let mut change = json!({});
-    let needs_initialization = is_uninitialized(node);
-    if needs_initialization {
-        let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
-        let others: Vec<_> = taints.filter(|taint| taint.key != UNINITIALIZED_TAINT).collect();
+    if is_uninitialized(node) {
+        let others: Vec<_> = taints(node).iter().filter(|taint| taint.key != UNINITIALIZED_TAINT).collect();
         change["spec"]["taints"] = json!(others);
     }
     if provider_id(node).is_none() && !metadata.provider_id.is_empty() {
         change["spec"]["providerID"] = metadata.provider_id.clone().into();
     }
+
     let labels = missing_labels(node, metadata);
     if !labels.is_empty() {
         change["metadata"]["labels"] = labels.into();
     }
-    let has_changes = change.as_object().is_some_and(|change| !change.is_empty());
+    if change == json!({}) {
+        return None;
+    }
+
     change["metadata"]["resourceVersion"] = node.metadata.resource_version.clone().into();
-    Ok(Plan { status, node: has_changes.then_some(change) })
+    Some(change)
 }
 
-/// The instance's addresses, with the kubelet's `--node-ip` first.
+/// The instance's addresses, with the kubelet's `--node-ip` first. As in upstream's `GetNodeAddressesFromNodeIP`, an address
+/// that the cloud does not know is an error.
 fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(String, String)>, ProviderError> {
     let annotations = node.metadata.annotations.as_ref();
     let mut wanted = cloud.to_vec();
@@ -84,23 +110,31 @@ fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(Stri
         }
         wanted.stable_sort_by_key(|(_, address)| address != provided);
     }
-    // Kubelets know their host's name best.
-    let names_host = |address: &&(String, String)| address.0 == "Hostname";
-    if !wanted.iter().any(|address| names_host(&address)) {
-        wanted.extend(node_ref(node).addresses.iter().find(names_host).cloned());
+
+    // Like upstream's `updateNodeAddress`, keep the kubelet's host name if the cloud reports none.
+    if !wanted.iter().any(|(kind, _)| kind == "Hostname")
+        && let Some(hostname) = addresses(node).iter().find(|address| address.type_ == "Hostname")
+    {
+        wanted.push((hostname.type_.clone(), hostname.address.clone()));
     }
     Ok(wanted)
 }
 
+/// Each value also gets its deprecated beta label, as in upstream's `getNodeModifiersFromCloudProvider`.
 fn missing_labels(node: &Node, metadata: &InstanceMetadata) -> serde_json::Map<String, Value> {
     let known = [
         (["node.kubernetes.io/instance-type", "beta.kubernetes.io/instance-type"], &metadata.instance_type),
         (["topology.kubernetes.io/zone", "failure-domain.beta.kubernetes.io/zone"], &metadata.zone),
         (["topology.kubernetes.io/region", "failure-domain.beta.kubernetes.io/region"], &metadata.region),
     ];
-    let label = |name: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(name));
-    let all = known.iter().flat_map(|(names, value)| names.iter().map(move |name| (*name, *value)));
-    all.filter(|(name, value)| !value.is_empty() && label(name) != Some(*value))
-        .map(|(name, value)| (name.to_owned(), value.clone().into()))
-        .collect_btree()
+
+    let mut missing = serde_json::Map::new();
+    for (keys, value) in known {
+        for key in keys {
+            if !value.is_empty() && label(node, key) != Some(value) {
+                missing.insert(key.to_owned(), value.clone().into());
+            }
+        }
+    }
+    missing
 }

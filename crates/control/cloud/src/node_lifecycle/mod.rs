@@ -25,7 +25,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::informers::Informers;
-use crate::node::plan::node_ref;
+use crate::node::plan::{is_ready, node_ref, taints};
 use crate::provider::{InstanceState, Provider};
 use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 use plan::Action;
@@ -48,8 +48,8 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     queue.report_as(instrumentation::Component::CloudControllerManager, "cloud_node_lifecycle");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let concerns = |node: &Arc<Node>| (plan::is_ready(node), plan::taints(node).to_vec());
-        if change.old.map(concerns) != change.new.map(concerns) {
+        let relevant_state = |node: &Arc<Node>| (is_ready(node), taints(node).to_vec());
+        if change.old.map(relevant_state) != change.new.map(relevant_state) {
             keys.add(ObjectKey::of(&**change.latest()).name);
         }
     });
@@ -71,6 +71,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "cloud-node-lifecycle-controller", None),
     });
+
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     let nodes = informers.nodes.clone();
@@ -89,21 +90,9 @@ impl Controller {
     async fn reconcile(&self, name: &str) -> Result<Next, ReconcileError> {
         let Some(node) = self.nodes.get(&ObjectKey::new("", name)) else { return Ok(Next::Done) };
         let uid = node.metadata.uid.clone().unwrap_or_default();
-        let instance = if plan::needs_check(&node) { self.instance_state(&node).await } else { Ok(None) };
-        let instance = instance.inspect_err(|error| {
-            let note = format!("Error checking whether the node's instance exists: {error}");
-            self.events.event(&reference(&*node), EventType::Warning, "SyncNodeFailed", note);
-        })?;
-        let was_missing = match instance {
-            Some(InstanceState::Gone) => {
-                let since = *self.missing_since.lock().entry(uid.clone()).or_insert_with(Instant::now);
-                since.elapsed() >= self.period
-            }
-            _ => {
-                self.missing_since.lock().remove(&uid);
-                false
-            }
-        };
+        let instance = self.instance_state(&node).await?;
+        let was_missing = self.track_missing(&uid, instance);
+
         match plan::plan(&node, instance, was_missing) {
             Action::Nothing => Ok(Next::Done),
             Action::Recheck => Ok(Next::After(self.period)),
@@ -123,14 +112,38 @@ impl Controller {
         }
     }
 
+    /// `None` if the node needs no check. A failure is also reported as an event.
     async fn instance_state(&self, node: &Node) -> Result<Option<InstanceState>, ReconcileError> {
         let Some(instances) = self.provider.instances() else { return Ok(None) };
-        Ok(Some(instances.state(&node_ref(node)).await?))
+        if !plan::needs_check(node) {
+            return Ok(None);
+        }
+
+        match instances.state(&node_ref(node)).await {
+            Ok(state) => Ok(Some(state)),
+            Err(error) => {
+                let note = format!("Error checking whether the node's instance exists: {error}");
+                self.events.event(&reference(node), EventType::Warning, "SyncNodeFailed", note);
+                Err(error.into())
+            }
+        }
+    }
+
+    /// Records the result of a check, and returns whether the instance has been missing for a whole period.
+    fn track_missing(&self, uid: &str, instance: Option<InstanceState>) -> bool {
+        if instance != Some(InstanceState::Gone) {
+            self.missing_since.lock().remove(uid);
+            return false;
+        }
+
+        let since = *self.missing_since.lock().entry(uid.to_owned()).or_insert_with(Instant::now);
+        since.elapsed() >= self.period
     }
 
     async fn delete_node(&self, node: &Node, name: &str) -> Result<(), ReconcileError> {
         let note = format!("Deleting node {name} because it does not exist in the cloud provider");
         self.events.event(&reference(node), EventType::Normal, "DeletingNode", note);
+
         // Do not delete a new Node of the same name.
         let preconditions = Preconditions { uid: node.metadata.uid.clone(), resource_version: None };
         match self.api.delete(name, &DeleteParams::default().preconditions(preconditions)).await {

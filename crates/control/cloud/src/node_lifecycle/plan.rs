@@ -1,9 +1,9 @@
 //! Decides what to do with a Node, given the state of its instance. Pure.
 
-use k8s_openapi::api::core::v1::{Node, Taint};
+use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 
-use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized};
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_ready, is_uninitialized, taints};
 use crate::provider::InstanceState;
 
 /// The change to make to a Node.
@@ -16,16 +16,8 @@ pub(super) enum Action {
     Taint(Value),
 }
 
-pub(super) fn taints(node: &Node) -> &[Taint] {
-    node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()
-}
-
-pub(super) fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
-}
-
-/// Whether to check the node's instance. Uninitialized nodes are skipped.
+/// Whether to check the node's instance. As in upstream's `MonitorNodes`, a Ready node costs no request to the cloud.
+/// Uninitialized nodes are skipped too.
 pub(super) fn needs_check(node: &Node) -> bool {
     !is_ready(node) && !is_uninitialized(node) && node.metadata.deletion_timestamp.is_none()
 }

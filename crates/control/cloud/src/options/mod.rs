@@ -18,7 +18,7 @@ pub const NAME: &str = "cloud-controller-manager";
 /// The default port for health checks and metrics.
 pub const PORT: u16 = 10258;
 
-/// The program, and its stock flags that are not honoured.
+/// The program, and upstream's flags that it does not honour.
 pub static PROGRAM: Program =
     Program { name: NAME, table: include_str!("flags.txt"), log_targets: &["cloud", "component"] };
 
@@ -88,6 +88,7 @@ impl CloudControllerManagerFlags {
         if let Some(range) = &self.cluster_cidr {
             range.parse::<Range>().context("--cluster-cidr")?;
         }
+
         let file = match &self.cloud_config {
             Some(path) => read_yaml("--cloud-config", path)?,
             None => String::new(),
@@ -95,6 +96,7 @@ impl CloudControllerManagerFlags {
         let environment = Environment::of_process(context.clock.clone(), context.entropy.clone());
         let provider =
             crate::config::provider(&self.cloud_provider, &file, &self.cluster_name, &environment).await?;
+
         Ok(crate::Config {
             configure_cloud_routes: self.configure_cloud_routes,
             cluster_cidr: self.cluster_cidr.clone(),

@@ -82,7 +82,7 @@ impl RestClient {
             let mut is_renewed = false;
             loop {
                 match retry(&self.entropy, call.method == Method::GET, || self.send_once(call)).await {
-                    // The token was revoked or expired early, and `attempt` has dropped it.
+                    // The token was revoked or expired early, and `send_once` has dropped it.
                     Err(RequestError { status: 401, .. }) if !is_renewed => is_renewed = true,
                     result => return result,
                 }
@@ -109,8 +109,9 @@ impl RestClient {
         let call = Call::new(Method::GET, path, None);
         let deadline = Instant::now() + OPERATION_TIMEOUT;
         let mut polls = 0;
+
         loop {
-            let delay = match self.send(&call).await.map_err(ProviderError::from) {
+            let requested_delay = match self.send(&call).await.map_err(ProviderError::from) {
                 Ok(response) if is_done(&response) => return Ok(response.into_body()),
                 Ok(response) => retry_after(response.headers()),
                 Err(ProviderError::Throttled { retry_after, .. }) => retry_after,
@@ -118,7 +119,8 @@ impl RestClient {
                 Err(ProviderError::NotFound(message)) => return Err(ProviderError::Transient(message)),
                 Err(error) => return Err(error),
             };
-            let delay = delay.max(POLL_BACKOFF.delay(polls));
+
+            let delay = requested_delay.max(POLL_BACKOFF.delay(polls));
             if delay > deadline.saturating_duration_since(Instant::now()) {
                 return Err(ProviderError::Transient(format!("{}: still in progress", call.describe())));
             }
@@ -127,24 +129,31 @@ impl RestClient {
         }
     }
 
-    async fn send_once(&self, call: &Call<'_>) -> Result<Response<Value>, RequestError> {
-        let operation = call.describe();
-        let token = self.tokens.get(self.identity.token(&self.http, &self.clock)).await?;
+    fn build_request(&self, call: &Call<'_>, token: &str) -> http::Result<Request<Bytes>> {
         let path = utf8_percent_encode(call.path.trim_start_matches('/'), ESCAPED);
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(format!("{}/{path}", self.endpoint))
             .header(header::AUTHORIZATION, format!("Bearer {token}"))
             .header(header::USER_AGENT, "skiff");
+
         if let Some((name, value)) = call.precondition {
             request = request.header(name, value);
         }
         if call.body.is_some() {
             request = request.header(header::CONTENT_TYPE, "application/json");
         }
-        let request = request.body(Bytes::from(call.body.map(Value::to_string).unwrap_or_default()));
-        let request = request.map_err(|error| ProviderError::Permanent(format!("{operation}: {error}")))?;
+        request.body(Bytes::from(call.body.map(Value::to_string).unwrap_or_default()))
+    }
+
+    async fn send_once(&self, call: &Call<'_>) -> Result<Response<Value>, RequestError> {
+        let operation = call.describe();
+        let token = self.tokens.get(self.identity.token(&self.http, &self.clock)).await?;
+        let request = self
+            .build_request(call, &token)
+            .map_err(|error| ProviderError::Permanent(format!("{operation}: {error}")))?;
         let (head, bytes) = self.http.send(&operation, request).await?.into_parts();
+
         let body = serde_json::from_slice(&bytes).ok().filter(Value::is_object);
         if !head.status.is_success() {
             if head.status == http::StatusCode::UNAUTHORIZED {
@@ -152,10 +161,10 @@ impl RestClient {
             }
             return Err(parse_failure(&operation, head.status, &head.headers, &body.unwrap_or_default()));
         }
+
         if body.is_none() && !matches!(bytes.trim_ascii(), b"" | b"null") {
-            return Err(
-                ProviderError::Transient(format!("{operation}: the response is not a JSON object")).into()
-            );
+            let message = format!("{operation}: the response is not a JSON object");
+            return Err(ProviderError::Transient(message).into());
         }
         Ok(Response::from_parts(head, body.unwrap_or_default()))
     }

@@ -24,28 +24,19 @@ pub(crate) fn parse_failure(
     headers: &HeaderMap,
     body: &Value,
 ) -> RequestError {
-    let first = |pointers: &[&str]| {
-        pointers.iter().map(|pointer| body.str_at(pointer)).find(|text| !text.is_empty()).unwrap_or_default()
+    let code =
+        first_text(body, &["/error/errors/0/reason", "/error/errors/0/code", "/error/code", "/error/status"]);
+    let cause = first_text(body, &["/error/message", "/error/errors/0/message"]);
+    let description = match code {
+        "" => format!("{operation}: {status}"),
+        code => format!("{operation}: {code}: {cause} {}", body.str_at("/error/details/0/message")),
     };
-    let code = first(&["/error/errors/0/reason", "/error/errors/0/code", "/error/code", "/error/status"]);
-    let cause = first(&["/error/message", "/error/errors/0/message"]);
-    let message = printable(
-        match code {
-            "" => format!("{operation}: {status}"),
-            code => format!("{operation}: {code}: {cause} {}", body.str_at("/error/details/0/message")),
-        }
-        .trim_end(),
-    );
+    let message = printable(description.trim_end());
+
     let kind = code.to_ascii_lowercase().replace('_', "");
-    let is_quota = kind.contains("quota")
-        || kind.ends_with("limitreached")
-        || kind == "operationnotallowed" && cause.to_ascii_lowercase().contains("quota");
-    let error = if status == StatusCode::TOO_MANY_REQUESTS
-        || kind.ends_with("ratelimitexceeded")
-        || kind.ends_with("rateexceeded")
-    {
+    let error = if status == StatusCode::TOO_MANY_REQUESTS || is_rate_limit(&kind) {
         throttled(headers, message)
-    } else if is_quota {
+    } else if is_quota(&kind, cause) {
         ProviderError::QuotaExceeded(message)
     } else if TRANSIENT_CODES.contains(&kind.as_str()) {
         ProviderError::Transient(message)
@@ -55,6 +46,21 @@ pub(crate) fn parse_failure(
         classify(status, headers, message)
     };
     RequestError { status: status.as_u16(), code: code.to_owned(), error }
+}
+
+fn first_text<'a>(body: &'a Value, pointers: &[&str]) -> &'a str {
+    pointers.iter().map(|pointer| body.str_at(pointer)).find(|text| !text.is_empty()).unwrap_or_default()
+}
+
+fn is_rate_limit(kind: &str) -> bool {
+    kind.ends_with("ratelimitexceeded") || kind.ends_with("rateexceeded")
+}
+
+fn is_quota(kind: &str, cause: &str) -> bool {
+    if kind == "operationnotallowed" {
+        return cause.to_ascii_lowercase().contains("quota");
+    }
+    kind.contains("quota") || kind.ends_with("limitreached")
 }
 
 /// A wrong endpoint, project or subscription is a 404 too, and must not make every instance look deleted.

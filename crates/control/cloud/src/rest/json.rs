@@ -12,8 +12,11 @@ pub(crate) trait Fields {
 
 impl Fields for Value {
     fn i64_at(&self, pointer: &str) -> i64 {
-        let value = self.pointer(pointer);
-        value.and_then(|value| value.as_i64().or_else(|| value.as_str()?.parse().ok())).unwrap_or_default()
+        match self.pointer(pointer) {
+            Some(Value::Number(number)) => number.as_i64().unwrap_or(0),
+            Some(Value::String(text)) => text.parse().unwrap_or(0),
+            _ => 0,
+        }
     }
 
     fn is_true_at(&self, pointer: &str) -> bool {
@@ -33,13 +36,15 @@ pub(crate) fn satisfies(actual: &Value, wanted: &Value) -> bool {
         }
         Value::String(wanted) => {
             let actual = actual.str_or_empty();
-            actual.eq_ignore_ascii_case(wanted)
-                || wanted.contains('/')
-                    && actual.strip_suffix(wanted.as_str()).is_some_and(|base| base.ends_with('/'))
+            actual.eq_ignore_ascii_case(wanted) || is_url_of(actual, wanted)
         }
         Value::Bool(wanted) => actual.is_true_at("") == *wanted,
         Value::Null | Value::Number(_) => actual == wanted,
     }
+}
+
+fn is_url_of(url: &str, path: &str) -> bool {
+    path.contains('/') && url.strip_suffix(path).is_some_and(|base| base.ends_with('/'))
 }
 
 /// Removes the null fields of an object and of the objects in it, so that a request has only what is set.

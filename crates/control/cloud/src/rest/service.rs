@@ -99,21 +99,23 @@ pub(crate) fn warnings(
         let range: String = range.chars().take(64).collect();
         warnings.push(format!("Source range {range:?} is not an IPv4 CIDR and admits no client"));
     }
-    let is_ignored =
-        |name: &&str| prefixes.iter().any(|prefix| name.starts_with(prefix)) && !supported.contains(name);
-    let ignored: Vec<&str> = spec.annotations.keys().map(String::as_str).filter(is_ignored).collect();
+
+    let mut ignored: Vec<&str> = spec.annotations.keys().map(String::as_str).collect();
+    ignored
+        .retain(|name| prefixes.iter().any(|prefix| name.starts_with(prefix)) && !supported.contains(name));
+
     // Several names share a message, because the recorder combines many similar events into one.
-    let describe =
-        |names: &[&str]| format!("Not supported, and ignored by the load balancer: {}", names.join(", "));
-    warnings.extend(ignored.chunks(8).map(describe));
+    for names in ignored.chunks(8) {
+        warnings.push(format!("Not supported, and ignored by the load balancer: {}", names.join(", ")));
+    }
     warnings
 }
 
 /// The status for the address that the cloud reported.
 pub(crate) fn ingress(address: &str) -> ProviderResult<Vec<Ingress>> {
-    let ip = address
-        .parse()
-        .map_err(|_| ProviderError::Transient("the load balancer has no address yet".to_owned()))?;
+    let Ok(ip) = address.parse() else {
+        return Err(ProviderError::Transient("the load balancer has no address yet".to_owned()));
+    };
     Ok(vec![Ingress { ip: Some(ip), hostname: None }])
 }
 

@@ -11,6 +11,10 @@ use crate::request::printable;
 #[derive(Default)]
 pub(crate) struct Settings(Vec<(String, String)>);
 
+fn parameter_error(error: SettingError) -> ProviderError {
+    ProviderError::Permanent(printable(&format!("StorageClass parameter {error}")))
+}
+
 impl Settings {
     /// Reads the parameters of a StorageClass with `read`, and refuses those that it does not take.
     pub(crate) fn parameters<T>(
@@ -21,9 +25,10 @@ impl Settings {
         for (name, value) in parameters.iter() {
             settings.add(name, value);
         }
-        let result = read(&mut settings).and_then(|result| settings.reject_unknown(&[]).map(|()| result));
-        result
-            .map_err(|error| ProviderError::Permanent(printable(&format!("StorageClass parameter {error}"))))
+
+        let result = read(&mut settings).map_err(parameter_error)?;
+        settings.reject_unknown(&[]).map_err(parameter_error)?;
+        Ok(result)
     }
 
     /// An empty value counts as unset.
@@ -91,7 +96,9 @@ impl Settings {
         name: &str,
     ) -> Result<serde_json::Map<String, serde_json::Value>, SettingError> {
         let mut pairs = serde_json::Map::new();
-        for pair in self.text(name).iter().flat_map(|text| text.split(',')) {
+        let Some(text) = self.text(name) else { return Ok(pairs) };
+
+        for pair in text.split(',') {
             let Some((key, value)) = pair.split_once('=').filter(|(key, _)| !key.trim().is_empty()) else {
                 return Err(SettingError::new(name, format!("{pair:?} is not KEY=VALUE")));
             };

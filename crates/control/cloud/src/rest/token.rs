@@ -35,19 +35,22 @@ pub(crate) async fn fetch(
     body: Option<String>,
 ) -> ProviderResult<String> {
     let operation = url.split('?').next().unwrap_or_default();
-    let mut request =
+    let mut builder =
         if body.is_some() { Request::post(url).extension(Repeatable) } else { Request::get(url) };
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        builder = builder.header(*name, *value);
     }
-    let request = request.body(Bytes::from(body.unwrap_or_default()));
-    let request = request.map_err(|error| ProviderError::Unauthenticated(format!("{operation}: {error}")))?;
+    let request = builder
+        .body(Bytes::from(body.unwrap_or_default()))
+        .map_err(|error| ProviderError::Unauthenticated(format!("{operation}: {error}")))?;
+
     let response = http.send(operation, request).await?;
     let status = response.status();
     let text = String::from_utf8_lossy(response.body());
     if status.is_success() {
         return Ok(text.into_owned());
     }
+
     // Only the error's own fields are reported, because a response may repeat the request.
     let body: Value = serde_json::from_str(&text).unwrap_or_default();
     let mut message = format!("{operation}: {status}");
@@ -56,6 +59,7 @@ pub(crate) async fn fetch(
             message = format!("{message}: {cause}");
         }
     }
+
     Err(match classify(status, response.headers(), message) {
         ProviderError::Permanent(message)
         | ProviderError::NotFound(message)
@@ -84,6 +88,7 @@ pub(crate) fn parse(response: &str, clock: &Clock) -> ProviderResult<Expiring<St
             "the token endpoint's response has no access token".to_owned(),
         ));
     };
+
     let expires = match body.i64_at("/expires_in") {
         seconds @ 1.. => now.checked_add(SignedDuration::from_secs(seconds.min(MAX_LIFETIME))).ok(),
         _ => body.str_at("/expireTime").parse().ok(),

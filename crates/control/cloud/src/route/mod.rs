@@ -43,11 +43,12 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     queue.report_as(instrumentation::Component::CloudControllerManager, "Routes");
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
-        let concerns = |node: &Arc<Node>| (plan::routes_of(node), plan::is_available(node));
-        if change.old.map(concerns) != change.new.map(concerns) {
+        let relevant_state = |node: &Arc<Node>| (plan::routes_of(node), plan::is_available(node));
+        if change.old.map(relevant_state) != change.new.map(relevant_state) {
             keys.add("routes");
         }
     });
+
     let controller = Arc::new(Controller {
         api: Api::all(context.client.clone()),
         nodes: informers.nodes.clone(),
@@ -58,6 +59,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "route_controller", None),
     });
+
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     let nodes = informers.nodes.clone();
@@ -77,56 +79,67 @@ impl Controller {
         let unsupported = || ProviderError::Permanent("the provider has no routes".to_owned());
         let cloud = self.provider.routes().ok_or_else(unsupported)?;
         let nodes = self.nodes.list();
-        let existing = cloud.list().await.inspect_err(|error| {
-            let lacks_route = |node: &&Arc<Node>| {
-                !plan::routes_of(node).is_empty() && plan::is_available(node) != Some(true)
-            };
-            for node in nodes.iter().filter(lacks_route) {
-                let note = format!("Could not list the routes for node {}: {error}", name(node));
-                self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
-            }
-        })?;
+        let existing = cloud.list().await.inspect_err(|error| self.report_list_failure(&nodes, error))?;
         let plan = plan::plan(&nodes, &existing, self.range);
+
         // One failed route or Node must not block the others.
         let mut failed: Option<ProviderError> = None;
         // A route without a known node may belong to an unreadable one.
-        let all_known = self.nodes.unreadable().is_empty();
-        for route in plan.delete.iter().take_while(|_| all_known) {
-            if let Err(error) = cloud.delete(route).await {
-                failed = Some(error);
+        if self.nodes.unreadable().is_empty() {
+            for route in &plan.delete {
+                if let Err(error) = cloud.delete(route).await {
+                    failed = Some(error);
+                }
             }
         }
+
         let mut conditions_written = Ok(());
         for (node, routes) in &plan.nodes {
             let mut node_failure = None;
             for route in routes {
                 if let Err(error) = cloud.create(route).await {
-                    let note =
-                        format!("Could not create route {} for node {}: {error}", route.cidr, name(node));
+                    let note = format!(
+                        "Could not create route {} for node {}: {error}",
+                        route.cidr,
+                        node_name(node)
+                    );
                     self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
                     node_failure = Some(error);
                 }
             }
+
             let written = self.set_network_condition(node, node_failure.is_none()).await;
             conditions_written = conditions_written.and(written);
             failed = node_failure.or(failed);
         }
+
         match failed {
             Some(error) => Err(error.into()),
             None => conditions_written.map(|()| Next::After(self.resync)),
         }
     }
 
+    /// Records an event for each node that still waits for its route.
+    fn report_list_failure(&self, nodes: &[Arc<Node>], error: &ProviderError) {
+        for node in nodes {
+            if !plan::routes_of(node).is_empty() && plan::is_available(node) != Some(true) {
+                let note = format!("Could not list the routes for node {}: {error}", node_name(node));
+                self.events.event(&reference(&**node), EventType::Warning, "FailedToCreateRoute", note);
+            }
+        }
+    }
+
     /// Sets the node's `NetworkUnavailable` condition.
     async fn set_network_condition(&self, node: &Node, available: bool) -> Result<(), ReconcileError> {
         let Some(change) = plan::condition_patch(node, available, self.clock.now()) else { return Ok(()) };
-        match self.api.patch_status(name(node), &PatchParams::default(), &Patch::Strategic(change)).await {
+        match self.api.patch_status(node_name(node), &PatchParams::default(), &Patch::Strategic(change)).await
+        {
             Err(error) if !is_not_found(&error) => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }
     }
 }
 
-fn name(node: &Node) -> &str {
+fn node_name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }

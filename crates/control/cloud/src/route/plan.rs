@@ -21,15 +21,16 @@ pub(super) struct Plan {
 
 /// The routes that a node should have. Only IPv4 pod CIDRs get one.
 pub(super) fn routes_of(node: &Node) -> Vec<Route> {
-    let Some((spec, machine)) = node.spec.as_ref().zip(provider_id(node)) else { return Vec::new() };
-    let several = spec.pod_cidrs.iter().flatten();
-    let mut cidrs: Vec<&String> = several.collect();
-    if cidrs.is_empty() {
-        cidrs.extend(&spec.pod_cidr);
-    }
-    let route =
-        |cidr: &&String| Route { provider_id: machine.to_owned(), cidr: (*cidr).clone(), blackhole: false };
-    cidrs.iter().filter(|cidr| cidr.parse::<Ipv4Net>().is_ok()).map(route).collect()
+    let (Some(spec), Some(machine)) = (&node.spec, provider_id(node)) else { return Vec::new() };
+    let cidrs = match spec.pod_cidrs.as_deref() {
+        None | Some([]) => spec.pod_cidr.as_slice(),
+        Some(cidrs) => cidrs,
+    };
+
+    let ipv4_cidrs = cidrs.iter().filter(|cidr| cidr.parse::<Ipv4Net>().is_ok());
+    ipv4_cidrs
+        .map(|cidr| Route { provider_id: machine.to_owned(), cidr: cidr.clone(), blackhole: false })
+        .collect()
 }
 
 /// Whether two provider IDs name one instance. AWS's routes have no zone, and Azure's IDs vary in case.
@@ -38,13 +39,14 @@ fn same_machine(one: &str, other: &str) -> bool {
         || (one.starts_with("aws://") && one.rsplit('/').next() == other.rsplit('/').next())
 }
 
-/// Compares. Only routes within `range` are deleted.
+fn serves(existing: &Route, wanted: &Route) -> bool {
+    existing.cidr == wanted.cidr
+        && !existing.blackhole
+        && same_machine(&existing.provider_id, &wanted.provider_id)
+}
+
+/// Compares the nodes' pod CIDRs with the cloud's routes.
 pub(super) fn plan(nodes: &[Arc<Node>], existing: &[Route], range: Option<Ipv4Net>) -> Plan {
-    let serves = |existing: &Route, wanted: &Route| {
-        existing.cidr == wanted.cidr
-            && !existing.blackhole
-            && same_machine(&existing.provider_id, &wanted.provider_id)
-    };
     let mut plan = Plan::default();
     let mut taken: Vec<String> = Vec::new();
     for node in nodes.iter().filter(|node| node.metadata.deletion_timestamp.is_none()) {
@@ -52,16 +54,21 @@ pub(super) fn plan(nodes: &[Arc<Node>], existing: &[Route], range: Option<Ipv4Ne
         if wanted.is_empty() {
             continue;
         }
+
         taken.extend(wanted.iter().map(|route| route.cidr.clone()));
         let missing =
             wanted.into_iter().filter(|wanted| !existing.iter().any(|existing| serves(existing, wanted)));
         plan.nodes.push((node.clone(), missing.collect()));
     }
-    let is_in_range = |route: &&Route| {
-        range.zip(route.cidr.parse::<Ipv4Net>().ok()).is_some_and(|(range, cidr)| range.contains(&cidr))
-    };
-    plan.delete =
-        existing.iter().filter(is_in_range).filter(|route| !taken.contains(&route.cidr)).cloned().collect();
+
+    // Routes outside the cluster's range belong to someone else, as in upstream's `isResponsibleForRoute`.
+    let Some(range) = range else { return plan };
+    for route in existing {
+        let is_in_range = route.cidr.parse::<Ipv4Net>().is_ok_and(|cidr| range.contains(&cidr));
+        if is_in_range && !taken.contains(&route.cidr) {
+            plan.delete.push(route.clone());
+        }
+    }
     plan
 }
 
@@ -72,11 +79,13 @@ pub(super) fn is_available(node: &Node) -> Option<bool> {
     Some(condition.status == "False")
 }
 
-/// The strategic merge patch for the condition, if it is to change.
+/// The strategic merge patch for the condition, if it is to change. The reasons are those of upstream's
+/// `updateNetworkingCondition`.
 pub(super) fn condition_patch(node: &Node, available: bool, now: Timestamp) -> Option<Value> {
     if is_available(node) == Some(available) {
         return None;
     }
+
     let (status, reason, message) = if available {
         ("False", "RouteCreated", "RouteController created a route")
     } else {

@@ -50,6 +50,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     queue.report_as(instrumentation::Component::CloudControllerManager, "service");
     register_handlers(&queue, informers);
+
     let controller = Arc::new(Controller {
         client: context.client.clone(),
         services: informers.services.clone(),
@@ -60,6 +61,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, "service-controller", None),
     });
+
     let waiting = controller.clone();
     let synced = async move {
         waiting.services.synced().await;
@@ -68,12 +70,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     start_when_synced(context, synced, move || {
-        if let Some(balancers) = controller.provider.load_balancers() {
-            let held = controller.services.list();
-            balancers.restore(
-                &held.iter().filter_map(|service| plan::assigned_addresses(service)).collect::<Vec<_>>(),
-            );
-        }
+        controller.restore_addresses();
         controller::run(&tasks, shutdown, "service", queue, WORKERS, move |key: ObjectKey| {
             let controller = controller.clone();
             async move {
@@ -91,16 +88,18 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         // An address was released, and another Service may be waiting for one.
         let has_address = |service: &Arc<Service>| plan::assigned_addresses(service).is_some();
         if change.old.is_some_and(has_address) && !change.new.is_some_and(has_address) {
-            let waiting =
-                |service: &&Arc<Service>| plan::wants_load_balancer(service) && !has_address(service);
-            for service in services.list().iter().filter(waiting) {
-                keys.add(ObjectKey::of(&**service));
+            for service in services.list() {
+                if plan::wants_load_balancer(&service) && !has_address(&service) {
+                    keys.add(ObjectKey::of(&*service));
+                }
             }
         }
+
         if [change.old, change.new].into_iter().flatten().any(|service| plan::needs_reconcile(service)) {
             keys.add(ObjectKey::of(&**change.latest()));
         }
     });
+
     let keys = queue.clone();
     let services = informers.services.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
@@ -110,6 +109,7 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers) {
         if !is_target_changed && relabelled.is_none() {
             return;
         }
+
         for service in services.list().iter().filter(|service| plan::wants_load_balancer(service)) {
             let is_selection_changed = relabelled.is_some_and(|(old, new)| {
                 plan::has_target_labels(service, old) != plan::has_target_labels(service, new)
@@ -127,24 +127,33 @@ impl Controller {
         self.provider.load_balancers().ok_or_else(unsupported)
     }
 
+    fn restore_addresses(&self) {
+        let Some(balancers) = self.provider.load_balancers() else { return };
+        let services = self.services.list();
+        let held: Vec<_> = services.iter().filter_map(|service| plan::assigned_addresses(service)).collect();
+        balancers.restore(&held);
+    }
+
     async fn reconcile(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
         if !self.written.has_caught_up(key, self.services.revision()) {
             return Ok(Next::Done);
         }
+
         let service = self.services.get(key);
-        let applied = self.applied.lock().get(key).cloned();
+        let mut applied = self.applied.lock().get(key).cloned();
         // The finalizer was removed or the Service recreated: delete the old load balancer first.
-        if let Some(applied) = applied.as_ref().filter(|applied| {
-            service.as_ref().is_none_or(|current| plan::service_id(current) != applied.service)
-        }) {
-            self.balancers()?.delete(&applied.service).await?;
+        if let Some(old) = &applied
+            && service.as_ref().is_none_or(|current| plan::service_id(current) != old.service)
+        {
+            self.balancers()?.delete(&old.service).await?;
             self.applied.lock().remove(key);
+            applied = None;
         }
+
         let Some(service) = service else {
             self.written.forget(key);
             return Ok(Next::Done);
         };
-        let applied = applied.filter(|applied| applied.service == plan::service_id(&service));
         match plan::plan(&service, &self.nodes.list(), applied.as_ref())? {
             Step::Nothing => {}
             Step::Delete => self.delete_load_balancer(key, &service).await?,
@@ -154,23 +163,30 @@ impl Controller {
         Ok(Next::Done)
     }
 
-    fn record_event(&self, service: &Service, kind: EventType, reason: &str, note: String) {
-        self.events.event(&reference(service), kind, reason, note);
+    fn record_progress(&self, service: &Service, reason: &str, note: &str) {
+        self.events.event(&reference(service), EventType::Normal, reason, note.to_owned());
+    }
+
+    fn record_warning(&self, service: &Service, reason: &str, note: String) {
+        self.events.event(&reference(service), EventType::Warning, reason, note);
+    }
+
+    fn warn_if_without_nodes(&self, service: &Service, spec: &LoadBalancerSpec) {
+        if spec.nodes.is_empty() {
+            let note = "There are no available nodes for LoadBalancer".to_owned();
+            self.record_warning(service, "UnAvailableLoadBalancer", note);
+        }
     }
 
     async fn delete_load_balancer(&self, key: &ObjectKey, service: &Service) -> Result<(), ReconcileError> {
-        self.record_event(
-            service,
-            EventType::Normal,
-            "DeletingLoadBalancer",
-            "Deleting load balancer".to_owned(),
-        );
+        self.record_progress(service, "DeletingLoadBalancer", "Deleting load balancer");
         if let Err(error) = self.balancers()?.delete(&plan::service_id(service)).await {
             let note = format!("Error syncing load balancer: failed to delete load balancer: {error}");
-            self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
+            self.record_warning(service, "SyncLoadBalancerFailed", note);
             return Err(error.into());
         }
         self.applied.lock().remove(key);
+
         let mut current = service.clone();
         if let Some(status) = plan::status_change(service, &[]) {
             let Some(written) = self.patch_service(key, &status, PatchTarget::Status).await? else {
@@ -181,12 +197,8 @@ impl Controller {
         if let Some(change) = plan::without_finalizer(&current) {
             self.patch_service(key, &change, PatchTarget::Object).await?;
         }
-        self.record_event(
-            service,
-            EventType::Normal,
-            "DeletedLoadBalancer",
-            "Deleted load balancer".to_owned(),
-        );
+
+        self.record_progress(service, "DeletedLoadBalancer", "Deleted load balancer");
         Ok(())
     }
 
@@ -196,45 +208,36 @@ impl Controller {
         service: &Service,
         spec: LoadBalancerSpec,
     ) -> Result<(), ReconcileError> {
+        // The finalizer comes first, as in upstream's `syncLoadBalancerIfNeeded`, so that no load balancer outlives its Service.
         if let Some(change) = plan::with_finalizer(service) {
             // If the Service was deleted or replaced, skip the provider; that change requeues the key.
             if self.patch_service(key, &change, PatchTarget::Object).await?.is_none() {
                 return Ok(());
             }
         }
-        self.record_event(
-            service,
-            EventType::Normal,
-            "EnsuringLoadBalancer",
-            "Ensuring load balancer".to_owned(),
-        );
-        if spec.nodes.is_empty() {
-            let note = "There are no available nodes for LoadBalancer".to_owned();
-            self.record_event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
-        }
+
+        self.record_progress(service, "EnsuringLoadBalancer", "Ensuring load balancer");
+        self.warn_if_without_nodes(service, &spec);
         for note in self.balancers()?.warnings(&spec).into_iter().take(MAX_WARNINGS) {
-            self.record_event(service, EventType::Warning, "UnsupportedLoadBalancerSetting", note);
+            self.record_warning(service, "UnsupportedLoadBalancerSetting", note);
         }
+
         let ingress = match self.balancers()?.ensure(&spec).await {
             Ok(ingress) => ingress,
             Err(error) => {
                 // The load balancer's state is now unknown.
                 self.applied.lock().remove(key);
                 let note = format!("Error syncing load balancer: failed to ensure load balancer: {error}");
-                self.record_event(service, EventType::Warning, "SyncLoadBalancerFailed", note);
+                self.record_warning(service, "SyncLoadBalancerFailed", note);
                 return Err(error.into());
             }
         };
+
         if let Some(status) = plan::status_change(service, &ingress) {
             self.patch_service(key, &status, PatchTarget::Status).await?;
         }
         self.applied.lock().insert(key.clone(), spec);
-        self.record_event(
-            service,
-            EventType::Normal,
-            "EnsuredLoadBalancer",
-            "Ensured load balancer".to_owned(),
-        );
+        self.record_progress(service, "EnsuredLoadBalancer", "Ensured load balancer");
         Ok(())
     }
 
@@ -244,20 +247,17 @@ impl Controller {
         service: &Service,
         spec: LoadBalancerSpec,
     ) -> Result<(), ReconcileError> {
-        if spec.nodes.is_empty() {
-            let note = "There are no available nodes for LoadBalancer".to_owned();
-            self.record_event(service, EventType::Warning, "UnAvailableLoadBalancer", note);
-        }
+        self.warn_if_without_nodes(service, &spec);
         if let Err(error) = self.balancers()?.update(&spec).await {
             self.applied.lock().remove(key);
             let names: Vec<&str> = spec.nodes.iter().map(|node| node.name.as_str()).collect();
-            let note = format!("Error updating load balancer with new hosts {names:?}: {error}");
-            self.record_event(service, EventType::Warning, "UpdateLoadBalancerFailed", note);
+            let note = format!("Error updating load balancer with new hosts [{}]: {error}", names.join(" "));
+            self.record_warning(service, "UpdateLoadBalancerFailed", note);
             return Err(error.into());
         }
+
         self.applied.lock().insert(key.clone(), spec);
-        let note = "Updated load balancer with new hosts".to_owned();
-        self.record_event(service, EventType::Normal, "UpdatedLoadBalancer", note);
+        self.record_progress(service, "UpdatedLoadBalancer", "Updated load balancer with new hosts");
         Ok(())
     }
 

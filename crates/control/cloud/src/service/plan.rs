@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service};
+use pod_rules::node_services;
 use serde_json::{Value, json};
 
-use crate::node::plan::{SHUTDOWN_TAINT, has_taint, node_ref};
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized, label, node_ref};
 use crate::provider::{Ingress, LoadBalancerPort, LoadBalancerSpec, NodeRef, ProviderError, ServiceId};
 
 /// The finalizer that keeps a Service until its load balancer is deleted.
@@ -32,12 +33,13 @@ pub(super) enum Step {
     Update(LoadBalancerSpec),
 }
 
-/// Whether the Service wants a load balancer from us.
+/// Whether the Service wants a load balancer from the provider. As in upstream's `wantsLoadBalancer`, a class selects another
+/// implementation.
 pub(super) fn wants_load_balancer(service: &Service) -> bool {
-    let spec = service.spec.as_ref();
-    spec.is_some_and(|spec| {
-        spec.type_.as_deref() == Some("LoadBalancer") && spec.load_balancer_class.is_none()
-    }) && service.metadata.deletion_timestamp.is_none()
+    let Some(spec) = &service.spec else { return false };
+    spec.type_.as_deref() == Some("LoadBalancer")
+        && spec.load_balancer_class.is_none()
+        && service.metadata.deletion_timestamp.is_none()
 }
 
 fn has_finalizer(service: &Service) -> bool {
@@ -46,10 +48,9 @@ fn has_finalizer(service: &Service) -> bool {
 
 /// Whether there may be something to do for it.
 pub(super) fn needs_reconcile(service: &Service) -> bool {
-    let spec = service.spec.as_ref();
+    let Some(spec) = &service.spec else { return false };
     // The class cannot be added or removed later: with one, the finalizer is its implementation's.
-    spec.is_some_and(|spec| spec.load_balancer_class.is_none())
-        && (wants_load_balancer(service) || has_finalizer(service))
+    spec.load_balancer_class.is_none() && (wants_load_balancer(service) || has_finalizer(service))
 }
 
 pub(super) fn service_id(service: &Service) -> ServiceId {
@@ -59,41 +60,44 @@ pub(super) fn service_id(service: &Service) -> ServiceId {
 /// The addresses in its status.
 pub(super) fn assigned_addresses(service: &Service) -> Option<(ServiceId, Vec<Ingress>)> {
     let ingress = ingress(service);
-    (needs_reconcile(service) && !ingress.is_empty()).then(|| (service_id(service), ingress))
+    if !needs_reconcile(service) || ingress.is_empty() {
+        return None;
+    }
+    Some((service_id(service), ingress))
 }
 
 fn ingress(service: &Service) -> Vec<Ingress> {
-    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let all = balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten());
-    all.map(|entry| Ingress {
-        ip: entry.ip.as_deref().and_then(|address| address.parse::<IpAddr>().ok()),
-        hostname: entry.hostname.clone().filter(|name| !name.is_empty()),
-    })
-    .collect()
+    node_services::ingress(service)
+        .iter()
+        .map(|entry| Ingress {
+            ip: entry.ip.as_deref().and_then(|address| address.parse::<IpAddr>().ok()),
+            hostname: entry.hostname.clone().filter(|name| !name.is_empty()),
+        })
+        .collect()
 }
 
-/// The node as a target of load balancers, if it is one. Readiness does not matter: health checks are the load balancer's, and
-/// a set of nodes that flaps would cut connections.
+/// The node as a target of load balancers, if it is one. As in upstream's `stableNodeSetPredicates`, readiness does not
+/// matter: the load balancer has its own health checks, and a set of nodes that flaps would cut connections.
 pub(super) fn as_target(node: &Arc<Node>) -> Option<NodeRef> {
-    // Any value but Go's spellings of false excludes the node.
+    // Upstream's `nodeIncludedPredicate` excludes the node unless Go parses the value as false.
     let excluded = label(node, EXCLUDE_LABEL)
         .is_some_and(|value| !matches!(value, "false" | "False" | "FALSE" | "f" | "F" | "0"));
     let is_going_away = node.metadata.deletion_timestamp.is_some() || has_taint(node, SHUTDOWN_TAINT);
     // An uninitialized node has no provider ID yet.
-    let unknown = crate::node::plan::is_uninitialized(node);
-    // Addresses are not what targets are found by, and change more often.
-    (!excluded && !is_going_away && !unknown).then(|| NodeRef { addresses: Vec::new(), ..node_ref(node) })
-}
+    if excluded || is_going_away || is_uninitialized(node) {
+        return None;
+    }
 
-fn label<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
-    node.metadata.labels.as_ref()?.get(key).map(String::as_str)
+    // The addresses are left out: targets are not found by them, and they change more often.
+    Some(NodeRef { addresses: Vec::new(), ..node_ref(node) })
 }
 
 /// Whether a node has the labels that a Service requires of its targets.
 pub(super) fn has_target_labels(service: &Service, node: &Node) -> bool {
-    let required =
-        service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(TARGET_LABELS));
-    let entries = required.into_iter().flat_map(|list| list.split(',')).map(str::trim);
+    let annotations = service.metadata.annotations.as_ref();
+    let Some(required) = annotations.and_then(|all| all.get(TARGET_LABELS)) else { return true };
+
+    let entries = required.split(',').map(str::trim);
     entries.filter(|entry| !entry.is_empty()).all(|entry| {
         let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
         label(node, key.trim()).is_some_and(|own| value.is_empty() || own == value.trim())
@@ -112,11 +116,14 @@ pub(super) fn plan(
     if !wants_load_balancer(service) {
         return Ok(Step::Delete);
     }
+
     let targets = nodes.iter().filter(|node| has_target_labels(service, node)).filter_map(as_target);
     let spec = desired_spec(service, targets.collect())?;
-    let Some(applied) = applied.filter(|_| !ingress(service).is_empty() && has_finalizer(service)) else {
+    let Some(applied) = applied else { return Ok(Step::Ensure(spec)) };
+    if ingress(service).is_empty() || !has_finalizer(service) {
         return Ok(Step::Ensure(spec));
-    };
+    }
+
     if *applied == spec {
         return Ok(Step::Nothing);
     }
@@ -124,17 +131,19 @@ pub(super) fn plan(
     Ok(if with_new_nodes == spec { Step::Update(spec) } else { Step::Ensure(spec) })
 }
 
+fn valid_port(number: i32) -> Option<u16> {
+    u16::try_from(number).ok().filter(|port| *port != 0)
+}
+
 fn desired_spec(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSpec, ProviderError> {
     let spec = service.spec.clone().unwrap_or_default();
-    let number = |number: Option<i32>| {
-        number.and_then(|number| u16::try_from(number).ok()).filter(|number| *number != 0)
-    };
+
     let mut ports = Vec::new();
     for port in spec.ports.iter().flatten() {
-        let Some(listen) = number(Some(port.port)) else {
+        let Some(listen) = valid_port(port.port) else {
             return Err(ProviderError::Permanent(format!("invalid port {}", port.port)));
         };
-        let node_port = number(port.node_port).unwrap_or(0);
+        let node_port = port.node_port.and_then(valid_port).unwrap_or(0);
         let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".to_owned());
         let name = port.name.clone().unwrap_or_default();
         ports.push(LoadBalancerPort { protocol, port: listen, node_port, name });
@@ -142,16 +151,18 @@ fn desired_spec(service: &Service, nodes: Vec<NodeRef>) -> Result<LoadBalancerSp
     if ports.is_empty() {
         return Err(ProviderError::Permanent("no ports provided to load balancer".to_owned()));
     }
-    let local = spec.external_traffic_policy.as_deref() == Some("Local");
+
+    let is_local = spec.external_traffic_policy.as_deref() == Some("Local");
     let mut annotations = service.metadata.annotations.clone().unwrap_or_default();
     annotations.retain(|name, _| {
         name.contains("load-balancer") || ANNOTATION_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     });
+
     Ok(LoadBalancerSpec {
         service: service_id(service),
         ports,
         nodes,
-        health_check_port: number(spec.health_check_node_port).filter(|_| local),
+        health_check_port: if is_local { spec.health_check_node_port.and_then(valid_port) } else { None },
         requested_address: spec.load_balancer_ip.filter(|address| !address.is_empty()),
         source_ranges: pod_rules::source_ranges::of(service).into_iter().map(str::to_owned).collect(),
         client_affinity: spec.session_affinity.as_deref() == Some("ClientIP"),
@@ -164,6 +175,7 @@ pub(super) fn status_change(service: &Service, wanted: &[Ingress]) -> Option<Val
     if ingress(service) == wanted {
         return None;
     }
+
     let to_json = |entry: &Ingress| match (&entry.ip, &entry.hostname) {
         (Some(address), _) => json!({"ip": address.to_string(), "ipMode": "VIP"}),
         (None, hostname) => json!({"hostname": hostname}),
@@ -172,22 +184,29 @@ pub(super) fn status_change(service: &Service, wanted: &[Ingress]) -> Option<Val
         [] => Value::Null,
         some => some.iter().map(to_json).collect(),
     };
+
     // The UID guards against a recreated Service.
     Some(json!({"metadata": {"uid": service.metadata.uid}, "status": {"loadBalancer": {"ingress": list}}}))
 }
 
 pub(super) fn with_finalizer(service: &Service) -> Option<Value> {
+    if has_finalizer(service) {
+        return None;
+    }
+
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
-    (!has_finalizer(service)).then(|| {
-        all.push(FINALIZER.to_owned());
-        finalizers_patch(service, &all)
-    })
+    all.push(FINALIZER.to_owned());
+    Some(finalizers_patch(service, &all))
 }
 
 pub(super) fn without_finalizer(service: &Service) -> Option<Value> {
+    if !has_finalizer(service) {
+        return None;
+    }
+
     let mut all = service.metadata.finalizers.clone().unwrap_or_default();
     all.retain(|finalizer| finalizer != FINALIZER);
-    has_finalizer(service).then(|| finalizers_patch(service, &all))
+    Some(finalizers_patch(service, &all))
 }
 
 /// The patch replaces the list, so it is conditional on the resourceVersion to keep other finalizers.

@@ -8,7 +8,7 @@ use transport::retry::Backoff;
 
 use super::plan::Assignment;
 
-/// How often a status is restored without a delay or a warning to follow. A person may have cleared it.
+/// How often a status is restored before delays and warnings begin. A person may have cleared it.
 const FREE_RESTORES: u32 = 2;
 const BACKOFF: Backoff = Backoff::from_millis(5_000, 300_000);
 /// Earlier restores no longer count after this time without one. Longer than the longest backoff.
@@ -47,6 +47,7 @@ impl LastWrite {
         if !self.is_contended() || self.assignment != *assignment {
             return None;
         }
+
         let due = self.at + BACKOFF.delay(self.restores - FREE_RESTORES - 1);
         (now < due).then_some(due)
     }

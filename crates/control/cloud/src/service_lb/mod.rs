@@ -62,12 +62,23 @@ struct Controller {
     nodes: Option<(Informer<Node>, Index<EndpointSlice>)>,
     changed: Arc<Notify>,
     events: Recorder,
-    /// By Service UID, its problem and when the next event is due.
-    problems: BTreeMap<Option<String>, (Problem, Instant)>,
+    /// By Service UID.
+    problems: BTreeMap<Option<String>, KnownProblem>,
     /// By the UID of each managed Service.
     last_writes: BTreeMap<Option<String>, LastWrite>,
     /// When the writes that the last sync has put off are due.
     delayed_writes: Vec<Instant>,
+}
+
+struct KnownProblem {
+    problem: Problem,
+    next_event: Instant,
+}
+
+#[derive(Clone, Copy)]
+enum SyncOutcome {
+    Done,
+    MustRetry,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,11 +100,13 @@ impl Controller {
                 notify.notify_one();
             }
         });
+
         let selection = Selection::from(selector::named("kube-system"));
         let api = Api::all(context.client.clone());
         let kube_system = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
         let notify = changed.clone();
         kube_system.on_change(move |_: Change<'_, Namespace>| notify.notify_one());
+
         let events = Recorder::new(&context, NAME, None);
         Self {
             context,
@@ -112,22 +125,20 @@ impl Controller {
     async fn run(mut self) {
         self.services.synced().await;
         self.kube_system.synced().await;
+
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let retry = if self.sync().await {
-                backoff.reset();
-                None
-            } else {
-                Some(Instant::now() + backoff.next_delay())
+            let retry = match self.sync().await {
+                SyncOutcome::Done => {
+                    backoff.reset();
+                    None
+                }
+                SyncOutcome::MustRetry => Some(Instant::now() + backoff.next_delay()),
             };
-            match self
-                .problems
-                .values()
-                .map(|(_, due)| *due)
-                .chain(self.delayed_writes.drain(..))
-                .chain(retry)
-                .min()
-            {
+
+            let events = self.problems.values().map(|known| known.next_event);
+            let next_deadline = events.chain(self.delayed_writes.drain(..)).chain(retry).min();
+            match next_deadline {
                 Some(due) => tokio::select! {
                     biased;
                     () = self.changed.notified() => {}
@@ -139,27 +150,27 @@ impl Controller {
         }
     }
 
-    /// Returns whether all writes succeeded.
-    async fn sync(&mut self) -> bool {
+    async fn sync(&mut self) -> SyncOutcome {
         if !self.kube_system.unreadable().is_empty() {
-            return false;
+            return SyncOutcome::MustRetry;
         }
+
         let why_off = self.settings.why_off(self.kube_system.list().pop().as_deref());
         let listed = self.services.list();
         let services: Vec<&Service> =
             listed.iter().map(|service| &**service).filter(|service| uses_nodes(service)).collect();
-        let managed: Vec<&Service> = services
-            .iter()
-            .copied()
-            .filter(|service| why_off.is_none() && status::is_managed(service))
-            .collect();
+        let managed: Vec<&Service> = match why_off {
+            Some(_) => Vec::new(),
+            None => services.iter().copied().filter(|service| status::is_managed(service)).collect(),
+        };
         let mut assignments = self.assignments(&managed, &services).await;
+
         let managed_uids: BTreeSet<_> =
             managed.iter().map(|service| service.metadata.uid.as_deref()).collect_btree();
         self.last_writes.retain(|uid, _| managed_uids.contains(&uid.as_deref()));
 
         let mut before = std::mem::take(&mut self.problems);
-        let mut succeeded = true;
+        let mut sync_outcome = SyncOutcome::Done;
         let mut writes: BTreeMap<Option<&str>, usize> = BTreeMap::new();
         for service in services {
             let written = writes.entry(service.metadata.namespace.as_deref()).or_default();
@@ -174,13 +185,16 @@ impl Controller {
                 Some(assignment) => (self.assign(service, &assignment).await, assignment.problem),
                 None => (self.release(service).await, status::unmanaged_problem(service, why_off.as_deref())),
             };
-            *written += usize::from(outcome == WriteOutcome::Written);
-            succeeded &= outcome != WriteOutcome::Failed;
+            match outcome {
+                WriteOutcome::Written => *written += 1,
+                WriteOutcome::Skipped => {}
+                WriteOutcome::Failed => sync_outcome = SyncOutcome::MustRetry,
+            }
             if let Some(problem) = problem {
                 self.report_problem(service, problem, before.remove(&service.metadata.uid));
             }
         }
-        succeeded
+        sync_outcome
     }
 
     async fn assignments(
@@ -195,15 +209,9 @@ impl Controller {
             self.nodes = Some(follow_nodes(&self.context, &self.services, &self.changed).await);
         }
         let Some((nodes, slices)) = &self.nodes else { return BTreeMap::new() };
+
         let nodes: Vec<NodeFacts> = nodes.list().iter().map(|node| NodeFacts::of(node)).collect();
-        let endpoint_nodes = |service: &Service| -> BTreeSet<String> {
-            let slices = slices.get(&ObjectKey::of(service).to_string());
-            let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
-            endpoints
-                .filter(|endpoint| is_serving(endpoint))
-                .filter_map(|endpoint| endpoint.node_name.clone())
-                .collect_btree()
-        };
+        let endpoint_nodes = |service: &Service| nodes_with_endpoints(slices, service);
         let reserved = &self.settings.reserved;
         plan::plan(managed, &Cluster { services, nodes: &nodes, reserved, endpoint_nodes: &endpoint_nodes })
     }
@@ -212,6 +220,7 @@ impl Controller {
         let Some(patch) = status::assign(service, assignment, self.context.clock.now()) else {
             return WriteOutcome::Skipped;
         };
+
         let previous = self.last_writes.get(&service.metadata.uid);
         if let Some(due) = previous.and_then(|last| last.delayed_until(assignment, Instant::now())) {
             self.delayed_writes.push(due);
@@ -258,24 +267,35 @@ impl Controller {
         }
     }
 
-    fn report_problem(&mut self, service: &Service, problem: Problem, before: Option<(Problem, Instant)>) {
+    fn report_problem(&mut self, service: &Service, problem: Problem, before: Option<KnownProblem>) {
         let now = Instant::now();
-        let mut due = match before {
-            Some((known, due)) if known == problem => due,
+        let mut next_event = match before {
+            Some(known) if known.problem == problem => known.next_event,
             _ if problem.reason == PORT_CONFLICT => now,
             _ => now + PENDING_GRACE,
         };
-        if due <= now {
-            self.events.event(
-                &reference(service),
-                EventType::Warning,
-                problem.reason,
-                problem.message.clone(),
-            );
-            due = now + EVENT_INTERVAL;
+
+        if next_event <= now {
+            let note = problem.message.clone();
+            self.events.event(&reference(service), EventType::Warning, problem.reason, note);
+            next_event = now + EVENT_INTERVAL;
         }
-        self.problems.insert(service.metadata.uid.clone(), (problem, due));
+        self.problems.insert(service.metadata.uid.clone(), KnownProblem { problem, next_event });
     }
+}
+
+fn nodes_with_endpoints(slices: &Index<EndpointSlice>, service: &Service) -> BTreeSet<String> {
+    let mut nodes = BTreeSet::new();
+    for slice in slices.get(&ObjectKey::of(service).to_string()) {
+        for endpoint in slice.endpoints.iter().flatten() {
+            if is_serving(endpoint)
+                && let Some(node) = &endpoint.node_name
+            {
+                nodes.insert(node.clone());
+            }
+        }
+    }
+    nodes
 }
 
 /// Whether a Service has, or may get, ports on the nodes' addresses.
@@ -295,12 +315,14 @@ async fn follow_nodes(
 ) -> (Informer<Node>, Index<EndpointSlice>) {
     let nodes: Informer<Node> = start_informer(context);
     let slices: Informer<EndpointSlice> = start_informer(context);
+
     let notify = changed.clone();
     nodes.on_change(move |change: Change<'_, Node>| {
         if change.old.map(|node| NodeFacts::of(node)) != change.new.map(|node| NodeFacts::of(node)) {
             notify.notify_one();
         }
     });
+
     let by_service =
         slices.index(|slice: &EndpointSlice| service_of(slice).iter().map(ToString::to_string).collect());
     let notify = changed.clone();
@@ -311,6 +333,7 @@ async fn follow_nodes(
             notify.notify_one();
         }
     });
+
     nodes.synced().await;
     slices.synced().await;
     (nodes, by_service)

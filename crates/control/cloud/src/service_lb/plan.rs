@@ -8,11 +8,12 @@ use std::net::IpAddr;
 use std::rc::Rc;
 
 use api_client::ObjectKey;
-use k8s_openapi::api::core::v1::{Node, Service, ServiceSpec};
+use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use pod_rules::node_services::{ingress, is_on_node_addresses};
 use small_code::{CollectBTree, StableSort};
 
 use super::settings::ReservedPort;
+use crate::node::plan::{addresses, is_ready, label};
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Once a node has this label, only nodes with the value `true` are used. The names are k3s's.
@@ -37,29 +38,33 @@ pub(super) struct NodeFacts {
 
 impl NodeFacts {
     pub(super) fn of(node: &Node) -> Self {
-        let label = |name: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(name));
-        let addresses = |kind: &str| -> Vec<IpAddr> {
-            let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-            let parsed = all
-                .filter(|entry| entry.type_ == kind)
-                .filter_map(|entry| entry.address.parse::<IpAddr>().ok());
-            parsed.filter(|address| !address.is_loopback() && !address.is_unspecified()).collect()
-        };
-        let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
         Self {
             name: node.metadata.name.clone().unwrap_or_default(),
-            internal: addresses("InternalIP"),
-            external: addresses("ExternalIP"),
-            is_ready: conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True"),
-            is_excluded: label(EXCLUDE_LABEL).is_some() || node.metadata.deletion_timestamp.is_some(),
-            is_enabled: label(ENABLE_LABEL).map(|value| value == "true"),
-            pool: label(POOL_LABEL).cloned(),
+            internal: usable_addresses(node, "InternalIP"),
+            external: usable_addresses(node, "ExternalIP"),
+            is_ready: is_ready(node),
+            is_excluded: label(node, EXCLUDE_LABEL).is_some() || node.metadata.deletion_timestamp.is_some(),
+            is_enabled: label(node, ENABLE_LABEL).map(|value| value == "true"),
+            pool: label(node, POOL_LABEL).map(str::to_owned),
         }
     }
 
     fn has_address(&self, text: &str) -> bool {
         text.parse().is_ok_and(|address| self.internal.contains(&address) || self.external.contains(&address))
     }
+}
+
+fn usable_addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
+    let mut usable = Vec::new();
+    for entry in addresses(node).iter().filter(|entry| entry.type_ == kind) {
+        if let Ok(address) = entry.address.parse::<IpAddr>()
+            && !address.is_loopback()
+            && !address.is_unspecified()
+        {
+            usable.push(address);
+        }
+    }
+    usable
 }
 
 /// The reason why a Service is not fully served.
@@ -121,35 +126,25 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
     requests.stable_sort_by_key(|request| {
         (request.service.metadata.creation_timestamp.clone(), request.key.clone())
     });
-    let mut claims = PortsInUse::default();
+
+    let mut in_use = PortsInUse::default();
     for reserved in cluster.reserved {
         let port = (reserved.protocol.to_owned(), reserved.port.into());
-        claims.add(port, PortOwner::Skiff(reserved.user), None);
+        in_use.add(port, PortOwner::Skiff(reserved.user), None);
     }
+
+    // Earlier grants come before node ports and external IPs, so that no other Service can take them away.
     for request in &mut requests {
-        let nodes = Rc::new(request.node_names());
-        for port in granted_ports(request.service).intersection(&request.wanted) {
-            if claims.conflict(port, request).is_none() {
-                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
-                request.granted.insert(port.clone());
-            }
-        }
+        in_use.renew_grants(request);
     }
-    for service in cluster.services.iter() {
-        claims.add_other_uses(service, cluster.nodes);
+    for service in cluster.services {
+        in_use.add_other_uses(service, cluster.nodes);
     }
+
     let mut assignments = BTreeMap::new();
     for mut request in requests {
-        let missing: Vec<Port> = request.wanted.difference(&request.granted).cloned().collect();
-        let conflict = missing.iter().find_map(|port| claims.conflict(port, &request));
-        if conflict.is_none() {
-            let nodes = Rc::new(request.node_names());
-            for port in missing {
-                claims.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
-                request.granted.insert(port);
-            }
-        }
-        let problem = conflict.map(|message| Problem { reason: PORT_CONFLICT, message });
+        let problem = in_use.grant_missing(&mut request).err();
+
         let assignment = match request.addresses(cluster) {
             _ if request.granted.is_empty() => Assignment { problem, ..Assignment::default() },
             Ok(addresses) => Assignment { addresses, ports: request.granted, problem },
@@ -164,15 +159,16 @@ pub(super) fn plan(managed: &[&Service], cluster: &Cluster<'_>) -> BTreeMap<Obje
 }
 
 fn granted_ports(service: &Service) -> BTreeSet<Port> {
-    let entries = ingress(service).iter().filter(|_| is_on_node_addresses(service));
-    entries
-        .flat_map(|entry| entry.ports.iter().flatten())
-        .map(|port| (port.protocol.clone(), port.port))
-        .collect_btree()
+    if !is_on_node_addresses(service) {
+        return BTreeSet::new();
+    }
+
+    let ports = ingress(service).iter().flat_map(|entry| entry.ports.iter().flatten());
+    ports.map(|port| (port.protocol.clone(), port.port)).collect_btree()
 }
 
-fn protocol(name: Option<&String>) -> String {
-    name.map_or("TCP", String::as_str).to_owned()
+fn protocol(port: &ServicePort) -> String {
+    port.protocol.as_deref().unwrap_or("TCP").to_owned()
 }
 
 /// The ports and addresses that one Service requests.
@@ -197,17 +193,13 @@ impl<'a> Request<'a> {
                 && pool.is_none_or(|pool| node.pool.as_ref() == Some(pool))
                 && requested_address(spec).is_none_or(|address| node.has_address(address))
         };
+
         Some(Self {
             service,
             spec,
             key: ObjectKey::of(service),
             nodes: all.iter().filter(is_eligible).collect(),
-            wanted: spec
-                .ports
-                .iter()
-                .flatten()
-                .map(|port| (protocol(port.protocol.as_ref()), port.port))
-                .collect_btree(),
+            wanted: spec.ports.iter().flatten().map(|port| (protocol(port), port.port)).collect_btree(),
             granted: BTreeSet::new(),
         })
     }
@@ -225,6 +217,7 @@ impl<'a> Request<'a> {
                 None => NoAddress::NoEligibleNode,
             });
         }
+
         let mut nodes: Vec<&NodeFacts> = self.nodes.iter().copied().filter(|node| node.is_ready).collect();
         if nodes.is_empty() {
             return Err(NoAddress::NoReadyNode);
@@ -236,18 +229,22 @@ impl<'a> Request<'a> {
                 return Err(NoAddress::NoLocalEndpoint);
             }
         }
+
         let families = self.spec.ip_families.clone().unwrap_or_else(|| vec!["IPv4".to_owned()]);
         let mut addresses = BTreeSet::new();
         for family in &families {
-            let matching = |of_node: fn(&NodeFacts) -> &[IpAddr]| -> Vec<IpAddr> {
-                let all = nodes.iter().flat_map(|node| of_node(node)).copied();
-                all.filter(|address| address.is_ipv6() == (family == "IPv6"))
-                    .filter(|address| requested.is_none_or(|text| text.parse() == Ok(*address)))
-                    .collect()
+            let is_wanted = |address: &IpAddr| {
+                address.is_ipv6() == (family == "IPv6")
+                    && requested.is_none_or(|text| text.parse() == Ok(*address))
             };
-            let external = matching(|node| &node.external);
-            addresses.extend(if external.is_empty() { matching(|node| &node.internal) } else { external });
+            let mut found: Vec<IpAddr> =
+                nodes.iter().flat_map(|node| &node.external).copied().filter(is_wanted).collect();
+            if found.is_empty() {
+                found = nodes.iter().flat_map(|node| &node.internal).copied().filter(is_wanted).collect();
+            }
+            addresses.extend(found);
         }
+
         if addresses.len() * self.granted.len() > MAX_STATUS_PORTS {
             return Err(NoAddress::TooManyPorts);
         }
@@ -264,9 +261,18 @@ enum PortOwner {
     Service(ObjectKey),
 }
 
-/// A port's user, and the nodes on which it has the port; `None` for all. A Service may have thousands of ports, which
-/// share the set.
-type PortUse<'a> = (PortOwner, Option<Rc<BTreeSet<&'a str>>>);
+struct PortUse<'a> {
+    owner: PortOwner,
+    /// The nodes on which the owner has the port; `None` for all. A Service may have thousands of ports, which share the set.
+    nodes: Option<Rc<BTreeSet<&'a str>>>,
+}
+
+impl PortUse<'_> {
+    fn is_on_any(&self, candidates: &[&NodeFacts]) -> bool {
+        let Some(names) = &self.nodes else { return true };
+        candidates.iter().any(|node| names.contains(node.name.as_str()))
+    }
+}
 
 /// The ports that are in use.
 #[derive(Default)]
@@ -274,7 +280,33 @@ struct PortsInUse<'a>(BTreeMap<Port, Vec<PortUse<'a>>>);
 
 impl<'a> PortsInUse<'a> {
     fn add(&mut self, port: Port, owner: PortOwner, nodes: Option<Rc<BTreeSet<&'a str>>>) {
-        self.0.entry(port).or_default().push((owner, nodes));
+        self.0.entry(port).or_default().push(PortUse { owner, nodes });
+    }
+
+    /// Grants the ports that the Service's status lists, as far as they are still wanted and free.
+    fn renew_grants(&mut self, request: &mut Request<'a>) {
+        let nodes = Rc::new(request.node_names());
+        for port in granted_ports(request.service).intersection(&request.wanted) {
+            if self.conflict(port, request).is_none() {
+                self.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
+                request.granted.insert(port.clone());
+            }
+        }
+    }
+
+    /// Grants all of the Service's other ports, or none if one of them is taken.
+    fn grant_missing(&mut self, request: &mut Request<'a>) -> Result<(), Problem> {
+        let missing: Vec<Port> = request.wanted.difference(&request.granted).cloned().collect();
+        if let Some(message) = missing.iter().find_map(|port| self.conflict(port, request)) {
+            return Err(Problem { reason: PORT_CONFLICT, message });
+        }
+
+        let nodes = Rc::new(request.node_names());
+        for port in missing {
+            self.add(port.clone(), PortOwner::Service(request.key.clone()), Some(nodes.clone()));
+            request.granted.insert(port);
+        }
+        Ok(())
     }
 
     /// Adds a Service's node ports, and its ports on external IPs that are node addresses.
@@ -285,18 +317,16 @@ impl<'a> PortsInUse<'a> {
             |node: &&NodeFacts| spec.external_ips.iter().flatten().any(|address| node.has_address(address));
         let external_ip_nodes: Rc<BTreeSet<&str>> =
             Rc::new(nodes.iter().filter(is_external).map(|node| node.name.as_str()).collect_btree());
+
         for port in spec.ports.iter().flatten() {
             if let Some(node_port) = port.node_port {
-                self.add((protocol(port.protocol.as_ref()), node_port), owner(), None);
+                self.add((protocol(port), node_port), owner(), None);
             }
             if !external_ip_nodes.is_empty() {
-                self.add(
-                    (protocol(port.protocol.as_ref()), port.port),
-                    owner(),
-                    Some(external_ip_nodes.clone()),
-                );
+                self.add((protocol(port), port.port), owner(), Some(external_ip_nodes.clone()));
             }
         }
+
         if let Some(port) = spec.health_check_node_port {
             self.add(("TCP".to_owned(), port), owner(), None);
         }
@@ -304,16 +334,15 @@ impl<'a> PortsInUse<'a> {
 
     /// A message if another user has the port on one of the request's nodes.
     fn conflict(&self, port: &Port, request: &Request<'_>) -> Option<String> {
-        let user = self.0.get(port)?.iter().find_map(|(owner, nodes)| {
-            let is_shared =
-                |names: &BTreeSet<&str>| request.nodes.iter().any(|node| names.contains(node.name.as_str()));
-            match owner {
-                _ if !nodes.as_deref().is_none_or(is_shared) => None,
-                PortOwner::Skiff(user) => Some((*user).to_owned()),
-                PortOwner::Service(key) => (*key != request.key).then(|| format!("Service {key}")),
-            }
-        })?;
         let (protocol, number) = port;
-        Some(format!("port {number}/{protocol} of the nodes is already used by {user}"))
+        for used in self.0.get(port)?.iter().filter(|used| used.is_on_any(&request.nodes)) {
+            let user = match &used.owner {
+                PortOwner::Skiff(user) => (*user).to_owned(),
+                PortOwner::Service(key) if *key == request.key => continue,
+                PortOwner::Service(key) => format!("Service {key}"),
+            };
+            return Some(format!("port {number}/{protocol} of the nodes is already used by {user}"));
+        }
+        None
     }
 }

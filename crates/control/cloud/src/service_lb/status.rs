@@ -43,6 +43,7 @@ pub(super) fn unmanaged_problem(service: &Service, why_off: Option<&str>) -> Opt
     {
         return None;
     }
+
     let cause = match (class(service), why_off) {
         (Some(class), _) => format!("it is left to the implementation of loadBalancerClass {class:?}"),
         (None, Some(why)) if !has_cloud_finalizer(service) => why.to_owned(),
@@ -51,24 +52,33 @@ pub(super) fn unmanaged_problem(service: &Service, why_off: Option<&str>) -> Opt
     Some(Problem { reason: PENDING, message: format!("the Service has no address yet: {cause}") })
 }
 
+/// An entry for each address, which lists all granted ports.
+fn ingress_entries(assignment: &Assignment) -> Vec<LoadBalancerIngress> {
+    let mut entries = Vec::new();
+    for address in &assignment.addresses {
+        let ports = assignment.ports.iter().map(|(protocol, port)| PortStatus {
+            protocol: protocol.clone(),
+            port: *port,
+            error: None,
+        });
+        entries.push(LoadBalancerIngress {
+            ip: Some(address.to_string()),
+            ip_mode: Some("VIP".to_owned()),
+            ports: Some(ports.collect()),
+            hostname: None,
+        });
+    }
+    entries
+}
+
 /// The merge patch that gives the Service this assignment; `None` if it has it.
 pub(super) fn assign(service: &Service, assignment: &Assignment, now: Timestamp) -> Option<Value> {
-    let ports = assignment.ports.iter().map(|(protocol, port)| PortStatus {
-        protocol: protocol.clone(),
-        port: *port,
-        error: None,
-    });
-    let entry = |address: &std::net::IpAddr| LoadBalancerIngress {
-        ip: Some(address.to_string()),
-        ip_mode: Some("VIP".to_owned()),
-        ports: Some(ports.clone().collect()),
-        hostname: None,
-    };
-    let entries: Vec<LoadBalancerIngress> = assignment.addresses.iter().map(entry).collect();
+    let entries = ingress_entries(assignment);
     let (status, reason, message) = match &assignment.problem {
         Some(problem) => ("False", problem.reason, problem.message.as_str()),
         None => ("True", "Assigned", "all ports are served on the nodes' addresses"),
     };
+
     let (own, mut conditions) = split_conditions(service);
     let unchanged = own.filter(|own| own.status == status);
     if ingress(service) == entries
@@ -76,6 +86,7 @@ pub(super) fn assign(service: &Service, assignment: &Assignment, now: Timestamp)
     {
         return None;
     }
+
     conditions.push(Condition {
         type_: SERVICE_LB_CONDITION.to_owned(),
         status: status.to_owned(),
@@ -84,13 +95,18 @@ pub(super) fn assign(service: &Service, assignment: &Assignment, now: Timestamp)
         last_transition_time: unchanged.map_or(Time(now), |own| own.last_transition_time),
         observed_generation: None,
     });
-    Some(patch(service, &entries, &conditions))
+    Some(status_patch(service, &entries, &conditions))
 }
 
 /// The merge patch that removes what [`assign`] wrote, and keeps another implementation's addresses.
 pub(super) fn release(service: &Service) -> Option<Value> {
+    if !has_service_lb_condition(service) {
+        return None;
+    }
+
     let entries = if is_on_node_addresses(service) { &[] } else { ingress(service) };
-    has_service_lb_condition(service).then(|| patch(service, entries, &split_conditions(service).1))
+    let (_, other_conditions) = split_conditions(service);
+    Some(status_patch(service, entries, &other_conditions))
 }
 
 /// Our condition and the others.
@@ -102,7 +118,7 @@ fn split_conditions(service: &Service) -> (Option<Condition>, Vec<Condition>) {
 }
 
 /// The patch replaces both lists, so it is conditional on the resourceVersion.
-fn patch(service: &Service, entries: &[LoadBalancerIngress], conditions: &[Condition]) -> Value {
+fn status_patch(service: &Service, entries: &[LoadBalancerIngress], conditions: &[Condition]) -> Value {
     json!({
         "metadata": {"resourceVersion": service.metadata.resource_version},
         "status": {

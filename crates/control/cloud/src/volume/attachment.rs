@@ -30,6 +30,7 @@ impl Controller {
         if attachment.spec.attacher != self.provisioner || (is_deleting && !has_finalizer) {
             return Ok(Next::Done);
         }
+
         let attached = attachment.status.as_ref().is_some_and(|status| status.attached);
         let result = if is_deleting {
             self.detach(key, &attachment).await
@@ -38,15 +39,13 @@ impl Controller {
         } else {
             self.attach(key, &attachment).await
         };
+
         if let Err(ReconcileError::Cloud(error)) = &result {
             let error_field = if is_deleting { "detachError" } else { "attachError" };
             let volume_error = json!({"time": self.clock.now_rfc3339(), "message": error.to_string()});
-            self.patch_attachment(
-                key,
-                &json!({"status": {"attached": attached, error_field: volume_error}}),
-                PatchTarget::Status,
-            )
-            .await?;
+            let change = json!({"status": {"attached": attached, error_field: volume_error}});
+            self.patch_attachment(key, &change, PatchTarget::Status).await?;
+
             let reason = if is_deleting { "FailedDetachVolume" } else { "FailedAttachVolume" };
             self.events.event(&reference(&*attachment), EventType::Warning, reason, error.to_string());
         }
@@ -56,9 +55,11 @@ impl Controller {
     /// The instance, from the Node or else from the attachment's annotation.
     fn instance_of(&self, attachment: &VolumeAttachment) -> NodeRef {
         let name = &attachment.spec.node_name;
-        let node = self.nodes.get(&ObjectKey::new("", name.as_str()));
-        let mut node =
-            node.map_or_else(|| NodeRef { name: name.clone(), ..NodeRef::default() }, |node| node_ref(&node));
+        let mut node = match self.nodes.get(&ObjectKey::new("", name.as_str())) {
+            Some(node) => node_ref(&node),
+            None => NodeRef { name: name.clone(), ..NodeRef::default() },
+        };
+
         if let Some(noted) = annotation(attachment, PROVIDER_ID_ANNOTATION) {
             node.provider_id = Some(noted.clone());
         }
@@ -66,10 +67,12 @@ impl Controller {
     }
 
     fn volume_handle(&self, attachment: &VolumeAttachment) -> Option<String> {
-        annotation(attachment, HANDLE_ANNOTATION).cloned().or_else(|| {
-            let volume = self.volumes.get(&plan::attached_volume_key(attachment))?;
-            plan::csi_handle(&volume, self.provisioner).map(str::to_owned)
-        })
+        if let Some(handle) = annotation(attachment, HANDLE_ANNOTATION) {
+            return Some(handle.clone());
+        }
+
+        let volume = self.volumes.get(&plan::attached_volume_key(attachment))?;
+        plan::csi_handle(&volume, self.provisioner).map(str::to_owned)
     }
 
     async fn attach(&self, key: &ObjectKey, attachment: &VolumeAttachment) -> Result<Next, ReconcileError> {
@@ -78,6 +81,7 @@ impl Controller {
             return Err(ProviderError::NotFound(format!("PersistentVolume {volume}")).into());
         };
         let machine = self.instance_of(attachment);
+
         // What a detach needs is recorded before the cloud is called.
         if !plan::has_finalizer(&attachment.metadata, self.provisioner)
             || annotation(attachment, PROVIDER_ID_ANNOTATION) != machine.provider_id.as_ref()
@@ -92,21 +96,19 @@ impl Controller {
                 written => written?,
             };
         }
+
         let Progress::Done(device) = self.cloud()?.attach(&handle, &machine).await? else {
             return Ok(self.poll_instance_again());
         };
+
         // The kubelet's `cloud_disks` reads these.
         let mut metadata = json!({"devicePath": device, "attachmentUID": attachment.metadata.uid});
         if self.cloud()?.blank_reads_as_noise(&handle).await? {
             metadata["unwrittenBlocks"] = "random".into();
         }
         let status = json!({"attached": true, "attachError": null, "attachmentMetadata": metadata});
-        self.patch_attachment(
-            key,
-            &json!({"metadata": {"uid": attachment.metadata.uid}, "status": status}),
-            PatchTarget::Status,
-        )
-        .await?;
+        let change = json!({"metadata": {"uid": attachment.metadata.uid}, "status": status});
+        self.patch_attachment(key, &change, PatchTarget::Status).await?;
         Ok(Next::Done)
     }
 
@@ -123,6 +125,7 @@ impl Controller {
                 Progress::Done(()) => {}
             }
         }
+
         let change = json!({"metadata": plan::without_finalizer(&attachment.metadata, self.provisioner)});
         self.patch_attachment(key, &change, PatchTarget::Object).await?;
         Ok(Next::Done)

@@ -15,8 +15,13 @@ use small_code::CollectBTree;
 
 use super::plan::{self, ClaimStep};
 use super::{Controller, POLL_INTERVAL};
+use crate::node::plan::label;
 use crate::provider::{Progress, ProviderError, VolumeSpec};
 use crate::reconcile::{PatchTarget, ReconcileError, is_already_exists, is_not_found, merge_patch};
+
+fn zone_label(node: &Node) -> Option<String> {
+    label(node, plan::ZONE_LABEL).map(str::to_owned)
+}
 
 impl Controller {
     pub(super) async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next, ReconcileError> {
@@ -27,19 +32,13 @@ impl Controller {
             self.claim_writes.forget(key);
             return Ok(Next::Done);
         };
-        let class = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-        let class = class.and_then(|class| self.classes.get(&ObjectKey::new("", class)));
-        let zone_of = |node: &str| {
-            let node = self.nodes.get(&ObjectKey::new("", node))?;
-            node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned()
-        };
-        let step = plan::claim_step(
-            &claim,
-            class.as_deref(),
-            self.provisioner,
-            self.first_node(key).as_deref(),
-            &zone_of,
-        );
+
+        let class_name = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
+        let class = class_name.and_then(|name| self.classes.get(&ObjectKey::new("", name)));
+        let node = self.first_node(key);
+        let zone_of = |name: &str| self.zone_of_node(name);
+        let step = plan::claim_step(&claim, class.as_deref(), self.provisioner, node.as_deref(), &zone_of);
+
         let result = match (step, class) {
             (Ok(ClaimStep::Provision(spec)), Some(class)) => self.provision(key, &claim, &class, spec).await,
             (Ok(ClaimStep::CleanUp), _) => self.clean_up(key, &claim).await,
@@ -53,6 +52,7 @@ impl Controller {
             (Ok(ClaimStep::Nothing | ClaimStep::Provision(_)), _) => Ok(Next::Done),
             (Err(error), _) => Err(error.into()),
         };
+
         if let Err(ReconcileError::Cloud(error)) = &result {
             let bound = plan::volume_of(&claim).is_some();
             let reason = if bound { "VolumeResizeFailed" } else { "ProvisioningFailed" };
@@ -60,6 +60,11 @@ impl Controller {
             self.events.event(&reference(&*claim), EventType::Warning, reason, format!("{context}: {error}"));
         }
         result
+    }
+
+    fn zone_of_node(&self, name: &str) -> Option<String> {
+        let node = self.nodes.get(&ObjectKey::new("", name))?;
+        zone_label(&node)
     }
 
     /// The node of a pod that uses the PVC.
@@ -80,29 +85,33 @@ impl Controller {
             self.events.event(&reference(claim), EventType::Normal, "Provisioning", note);
             let change = json!({"metadata": plan::with_finalizer(&claim.metadata, self.provisioner)});
             // The change queues the key again.
-            return self.patch_claim(key, &change, PatchTarget::Object).await.map(|_| Next::Done);
+            self.patch_claim(key, &change, PatchTarget::Object).await?;
+            return Ok(Next::Done);
         }
+
         if spec.zone.is_none() {
-            let zone = |node: &Arc<Node>| node.metadata.labels.as_ref()?.get(plan::ZONE_LABEL).cloned();
-            let of_nodes = self.nodes.list().iter().filter_map(zone).collect_btree();
+            let of_nodes = self.nodes.list().iter().filter_map(|node| zone_label(node)).collect_btree();
             spec.zone = plan::fallback_zone(class, self.cloud()?.default_zone(), of_nodes);
         }
         let Progress::Done(created) = self.cloud()?.create(&spec).await? else {
             return Ok(Next::After(POLL_INTERVAL));
         };
+
         let volumes: Api<PersistentVolume> = Api::all(self.client.clone());
-        let volume = plan::persistent_volume(claim, class, self.provisioner, &created);
-        let volume = PersistentVolume::decode(&volume.to_string()).map_err(kube::Error::SerdeError)?;
+        let manifest = plan::persistent_volume(claim, class, self.provisioner, &created);
+        let volume = PersistentVolume::decode(&manifest.to_string()).map_err(kube::Error::SerdeError)?;
         match volumes.create(&PostParams::default(), &volume).await {
             Err(error) if !is_already_exists(&error) => return Err(error.into()),
             Ok(_) | Err(_) => {}
         }
+
         // From here on the PersistentVolume holds the cloud's volume.
         let mut metadata = plan::without_finalizer(&claim.metadata, self.provisioner);
         metadata["annotations"] =
             json!({"pv.kubernetes.io/bind-completed": "yes", "pv.kubernetes.io/bound-by-controller": "yes"});
         let change = json!({"metadata": metadata, "spec": {"volumeName": spec.name}});
         self.patch_claim(key, &change, PatchTarget::Object).await?;
+
         let note = format!("Successfully provisioned volume {}", spec.name);
         self.events.event(&reference(claim), EventType::Normal, "ProvisioningSucceeded", note);
         Ok(Next::Done)
@@ -111,7 +120,7 @@ impl Controller {
     /// Cleans up after a PVC that is deleted before it was bound.
     async fn clean_up(&self, key: &ObjectKey, claim: &PersistentVolumeClaim) -> Result<Next, ReconcileError> {
         let name = plan::volume_name(claim);
-        // Not the cache: it may not show yet what was created a moment ago.
+        // This reads from the API, since the cache may not show a PersistentVolume that was created a moment ago.
         if Api::<PersistentVolume>::all(self.client.clone()).get_opt(&name).await?.is_none() {
             self.cloud()?.delete_by_name(&name).await?;
         }
@@ -137,10 +146,11 @@ impl Controller {
         let Some(name) = plan::volume_of(claim) else { return Ok(Next::Done) };
         // A volume that is not in the cache yet queues its claim when it is.
         let Some(volume) = self.volumes.get(&name) else { return Ok(Next::Done) };
-        let is_bound = plan::claim_uid(&volume) == claim.metadata.uid.as_deref();
-        let Some(handle) = plan::csi_handle(&volume, self.provisioner).filter(|_| is_bound) else {
+        let Some(handle) = plan::csi_handle(&volume, self.provisioner) else { return Ok(Next::Done) };
+        if plan::claim_uid(&volume) != claim.metadata.uid.as_deref() {
             return Ok(Next::Done);
-        };
+        }
+
         let status = claim.status.clone().unwrap_or_default();
         if status.phase.as_deref() != Some("Bound") {
             let spec = volume.spec.clone().unwrap_or_default();
@@ -149,6 +159,7 @@ impl Controller {
             self.patch_claim(key, &json!({"status": status}), PatchTarget::Status).await?;
             return Ok(Next::Done);
         }
+
         let wanted = plan::requested_gibibytes(claim)?;
         if wanted <= plan::capacity_gibibytes(&volume) {
             if plan::lacks_resize_condition(claim, &volume) {
@@ -156,22 +167,18 @@ impl Controller {
             }
             return Ok(Next::Done);
         }
+
         if class.is_none_or(|class| class.allow_volume_expansion != Some(true)) {
-            return Err(ProviderError::Permanent(
-                "the StorageClass does not allow volume expansion".to_owned(),
-            )
-            .into());
+            let message = "the StorageClass does not allow volume expansion";
+            return Err(ProviderError::Permanent(message.to_owned()).into());
         }
         let Progress::Done(size) = self.cloud()?.resize(handle, wanted).await? else {
             return Ok(Next::After(POLL_INTERVAL));
         };
+
         // The change queues the key again.
-        self.patch_volume(
-            &name,
-            &json!({"spec": {"capacity": {"storage": format!("{size}Gi")}}}),
-            PatchTarget::Object,
-        )
-        .await?;
+        let change = json!({"spec": {"capacity": {"storage": format!("{size}Gi")}}});
+        self.patch_volume(&name, &change, PatchTarget::Object).await?;
         Ok(Next::Done)
     }
 

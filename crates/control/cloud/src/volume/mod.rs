@@ -79,14 +79,16 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         retries: ProviderBackoff::new(config.retry_delay),
         events: Recorder::new(context, volumes.provisioner(), None),
     });
+
     let queues = Queues::default();
     controller.register_handlers(&queues);
+
     let waiting = controller.clone();
     let synced = async move { waiting.wait_for_sync().await };
     let tasks = context.tasks.clone();
     let shutdown = context.shutdown.clone();
     start_when_synced(context, synced, move || {
-        // Each kind of key with the reconciler that understands it.
+        // Runs the workers of one queue with one of the controller's reconcilers.
         macro_rules! run {
             ($name:literal, $queue:expr, $reconcile:ident) => {
                 let controller = controller.clone();
@@ -100,6 +102,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
                 });
             };
         }
+
         run!("volume-claim", queues.claims, reconcile_claim);
         run!("volume-release", queues.released, reconcile_release);
         run!("volume-attachment", queues.attachments, reconcile_attachment);
@@ -130,6 +133,7 @@ impl Controller {
                 keys.released.add(volume);
             }
         });
+
         let keys = queues.clone();
         let provisioner = self.provisioner;
         self.volumes.on_change(move |change: Change<'_, PersistentVolume>| {
@@ -139,6 +143,7 @@ impl Controller {
                 keys.claims.add(plan::claim_of(volume));
             }
         });
+
         let keys = queues.clone();
         let controller = Arc::downgrade(self);
         self.classes.on_change(move |_| {
@@ -147,10 +152,12 @@ impl Controller {
                 keys.claims.add(ObjectKey::of(&**claim));
             }
         });
-        self.wake_attaching(queues);
+
+        self.register_consumer_handlers(queues);
     }
 
-    fn wake_attaching(self: &Arc<Self>, queues: &Queues) {
+    /// Follows the objects that use volumes: VolumeAttachments, pods and nodes.
+    fn register_consumer_handlers(self: &Arc<Self>, queues: &Queues) {
         let keys = queues.clone();
         let provisioner = self.provisioner;
         self.attachments.on_change(move |change: Change<'_, VolumeAttachment>| {
@@ -164,6 +171,7 @@ impl Controller {
                 keys.attachments.add(ObjectKey::of(&**attachment));
             }
         });
+
         let keys = queues.clone();
         self.pods.on_change(move |change: Change<'_, Pod>| {
             let used = change.new.map(plan::needed_pvcs);
@@ -173,20 +181,21 @@ impl Controller {
                 }
             }
         });
+
         let keys = queues.clone();
         let controller = Arc::downgrade(self);
         self.nodes.on_change(move |change: Change<'_, Node>| {
-            let concerns = |node: &Arc<Node>| crate::node::plan::provider_id(node).map(str::to_owned);
-            let Some(controller) =
-                controller.upgrade().filter(|_| change.old.map(concerns) != change.new.map(concerns))
-            else {
+            let provider_id = |node: &Arc<Node>| crate::node::plan::provider_id(node).map(str::to_owned);
+            if change.old.map(provider_id) == change.new.map(provider_id) {
                 return;
-            };
+            }
+            let Some(controller) = controller.upgrade() else { return };
+
             let name = change.latest().metadata.name.as_deref().unwrap_or_default();
-            for attachment in
-                controller.attachments.list().iter().filter(|attachment| attachment.spec.node_name == name)
-            {
-                keys.attachments.add(ObjectKey::of(&**attachment));
+            for attachment in controller.attachments.list() {
+                if attachment.spec.node_name == name {
+                    keys.attachments.add(ObjectKey::of(&*attachment));
+                }
             }
         });
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use api_client::ObjectKey;
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::{Value, json};
@@ -67,7 +67,10 @@ pub(super) fn csi_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) ->
 /// The cloud's ID of a volume that this provisioner created.
 pub(super) fn provisioned_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
     let created_by = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
-    csi_handle(volume, provisioner).filter(|_| created_by == provisioner)
+    if created_by != provisioner {
+        return None;
+    }
+    csi_handle(volume, provisioner)
 }
 
 /// The UID of the PVC that a volume is, or was, bound to.
@@ -88,18 +91,24 @@ pub(super) fn fallback_zone(
         .filter(|requirement| requirement.key == ZONE_LABEL)
         .flat_map(|requirement| &requirement.values)
         .collect();
-    let mut preferred = configured.map(str::to_owned).into_iter().chain(of_nodes);
-    preferred
-        .find(|zone| allowed.is_empty() || allowed.contains(&zone))
-        .or(allowed.first().map(|zone| (*zone).clone()))
+
+    let preferred = configured.map(str::to_owned).into_iter().chain(of_nodes);
+    for zone in preferred {
+        if allowed.is_empty() || allowed.contains(&&zone) {
+            return Some(zone);
+        }
+    }
+    allowed.first().map(|zone| (*zone).clone())
 }
 
 /// Whether the PVC has yet to show that the node must grow its volume.
 pub(super) fn lacks_resize_condition(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> bool {
     let Some(status) = &claim.status else { return false };
-    let usable = status.capacity.as_ref().and_then(|all| Quantity::parse(&all.get("storage")?.0).ok());
-    usable.is_some_and(|usable| rounded_up(&usable) < capacity_gibibytes(volume))
-        && !status.conditions.iter().flatten().any(|condition| condition.type_ == RESIZE_PENDING)
+    let Some(capacity) = status.capacity.as_ref().and_then(|all| all.get("storage")) else { return false };
+    let Ok(usable) = Quantity::parse(&capacity.0) else { return false };
+
+    let has_condition = status.conditions.iter().flatten().any(|condition| condition.type_ == RESIZE_PENDING);
+    !has_condition && whole_gibibytes(&usable) < capacity_gibibytes(volume)
 }
 
 pub(super) fn attached_volume_key(attachment: &VolumeAttachment) -> ObjectKey {
@@ -112,6 +121,7 @@ pub(super) fn needed_pvcs(pod: &Arc<Pod>) -> Vec<(ObjectKey, String)> {
     if node.is_empty() || pod_rules::status::is_terminal(pod) {
         return Vec::new();
     }
+
     let namespace = pod.metadata.namespace.clone().unwrap_or_default();
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     let claims = volumes.filter_map(|volume| volume.persistent_volume_claim.as_ref());
@@ -127,12 +137,12 @@ pub(super) fn finalizer(provisioner: &str) -> String {
 }
 
 /// Whether a finalizer is the provisioner's. Older objects have its bare name.
-fn is_own(name: &str, provisioner: &str) -> bool {
+fn is_own_finalizer(name: &str, provisioner: &str) -> bool {
     name == provisioner || name == finalizer(provisioner)
 }
 
 pub(super) fn has_finalizer(metadata: &ObjectMeta, provisioner: &str) -> bool {
-    metadata.finalizers.iter().flatten().any(|name| is_own(name, provisioner))
+    metadata.finalizers.iter().flatten().any(|name| is_own_finalizer(name, provisioner))
 }
 
 /// The metadata of a conditional merge patch that adds the provisioner's finalizer.
@@ -148,7 +158,13 @@ pub(super) fn without_finalizer(metadata: &ObjectMeta, provisioner: &str) -> Val
 }
 
 fn other_finalizers(metadata: &ObjectMeta, provisioner: &str) -> Vec<String> {
-    metadata.finalizers.iter().flatten().filter(|name| !is_own(name, provisioner)).cloned().collect()
+    metadata
+        .finalizers
+        .iter()
+        .flatten()
+        .filter(|name| !is_own_finalizer(name, provisioner))
+        .cloned()
+        .collect()
 }
 
 fn finalizers_patch(metadata: &ObjectMeta, all: &[String]) -> Value {
@@ -160,18 +176,19 @@ pub(super) fn requested_gibibytes(claim: &PersistentVolumeClaim) -> Result<i64, 
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let text =
         requests.and_then(|requests| requests.get("storage")).map_or("", |quantity| quantity.0.as_str());
+
     let size = Quantity::parse(text)
         .map_err(|error| ProviderError::Permanent(format!("storage {text:?}: {error}")))?;
-    Ok(rounded_up(&size))
+    Ok(whole_gibibytes(&size))
 }
 
 /// The size of a PersistentVolume, in GiB, rounded up.
 pub(super) fn capacity_gibibytes(volume: &PersistentVolume) -> i64 {
     let capacity = volume.spec.as_ref().and_then(|spec| spec.capacity.as_ref()?.get("storage"));
-    capacity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).map_or(0, |size| rounded_up(&size))
+    capacity.and_then(|quantity| Quantity::parse(&quantity.0).ok()).map_or(0, |size| whole_gibibytes(&size))
 }
 
-fn rounded_up(size: &Quantity) -> i64 {
+fn whole_gibibytes(size: &Quantity) -> i64 {
     size.units().saturating_add(GIB - 1) / GIB
 }
 
@@ -184,7 +201,7 @@ pub(super) fn claim_step(
     zone_of: &dyn Fn(&str) -> Option<String>,
 ) -> Result<ClaimStep, ProviderError> {
     let has_own_finalizer = has_finalizer(&claim.metadata, provisioner);
-    // Before the clean-up, which would delete a retained volume whose PersistentVolume is gone.
+    // This comes before the clean-up, which would delete a retained volume whose PersistentVolume is gone.
     if has_own_finalizer && volume_of(claim).is_some_and(|volume| volume.name == volume_name(claim)) {
         return Ok(ClaimStep::RemoveFinalizer);
     }
@@ -194,29 +211,21 @@ pub(super) fn claim_step(
     if volume_of(claim).is_some() {
         return Ok(ClaimStep::Bound);
     }
+
     let Some(class) = class.filter(|class| class.provisioner == provisioner) else {
         return Ok(ClaimStep::Nothing);
     };
-    let spec = claim.spec.clone().unwrap_or_default();
-    if spec.selector.is_some() {
-        return Err(ProviderError::Permanent("claim Selector is not supported".to_owned()));
+    if let Some(spec) = &claim.spec {
+        check_supported(spec)?;
     }
-    if spec.data_source.is_some() || spec.data_source_ref.is_some() {
-        return Err(ProviderError::Permanent(
-            "dataSource is not supported: the volume would be empty".to_owned(),
-        ));
-    }
-    if let Some(mode) = spec.access_modes.iter().flatten().find(|mode| !mode.starts_with("ReadWriteOnce")) {
-        return Err(ProviderError::Permanent(format!(
-            "access mode {mode} is not supported: a volume attaches to one node"
-        )));
-    }
+
     let selected = claim.metadata.annotations.as_ref().and_then(|all| all.get(SELECTED_NODE));
     let node = selected.map(String::as_str).or(node);
     let waits = class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer");
     if waits && node.is_none() {
         return Ok(ClaimStep::Wait);
     }
+
     let mut parameters = class.parameters.clone().unwrap_or_default();
     parameters.retain(|name, _| !FILE_SYSTEM_PARAMETERS.contains(&name.as_str()));
     Ok(ClaimStep::Provision(VolumeSpec {
@@ -228,6 +237,35 @@ pub(super) fn claim_step(
     }))
 }
 
+fn check_supported(spec: &PersistentVolumeClaimSpec) -> Result<(), ProviderError> {
+    let shared_mode = spec.access_modes.iter().flatten().find(|mode| !mode.starts_with("ReadWriteOnce"));
+
+    let problem = if spec.selector.is_some() {
+        "claim Selector is not supported".to_owned()
+    } else if spec.data_source.is_some() || spec.data_source_ref.is_some() {
+        "dataSource is not supported: the volume would be empty".to_owned()
+    } else if let Some(mode) = shared_mode {
+        format!("access mode {mode} is not supported: a volume attaches to one node")
+    } else {
+        return Ok(());
+    };
+    Err(ProviderError::Permanent(problem))
+}
+
+fn file_system_type(class: &StorageClass) -> &str {
+    let configured = FILE_SYSTEM_PARAMETERS.iter().find_map(|name| class.parameters.as_ref()?.get(*name));
+    configured.map_or("ext4", String::as_str)
+}
+
+fn node_affinity(zone: &str) -> Option<Value> {
+    if zone.is_empty() {
+        return None;
+    }
+
+    let in_zone = json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [zone]}]});
+    Some(json!({"required": {"nodeSelectorTerms": [in_zone]}}))
+}
+
 pub(super) fn persistent_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -236,12 +274,9 @@ pub(super) fn persistent_volume(
 ) -> Value {
     let spec = claim.spec.clone().unwrap_or_default();
     let metadata = &claim.metadata;
-    let file_system = FILE_SYSTEM_PARAMETERS.iter().find_map(|name| class.parameters.as_ref()?.get(*name));
-    let in_zone =
-        json!({"matchExpressions": [{"key": ZONE_LABEL, "operator": "In", "values": [volume.zone]}]});
-    let affinity = (!volume.zone.is_empty()).then(|| json!({"required": {"nodeSelectorTerms": [in_zone]}}));
-    let block = spec.volume_mode.as_deref() == Some("Block");
-    let file_system = (!block).then(|| file_system.map_or("ext4", String::as_str));
+    let is_block = spec.volume_mode.as_deref() == Some("Block");
+    let file_system = if is_block { None } else { Some(file_system_type(class)) };
+
     json!({
         "apiVersion": "v1", "kind": "PersistentVolume",
         "metadata": {
@@ -259,7 +294,7 @@ pub(super) fn persistent_volume(
                 "name": metadata.name, "uid": metadata.uid,
             },
             "csi": {"driver": provisioner, "volumeHandle": volume.handle, "fsType": file_system},
-            "nodeAffinity": affinity,
+            "nodeAffinity": node_affinity(&volume.zone),
         },
     })
 }

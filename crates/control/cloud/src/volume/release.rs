@@ -21,18 +21,19 @@ impl Controller {
             return Ok(Next::Done);
         };
         let Some(handle) = plan::provisioned_handle(&volume, self.provisioner) else { return Ok(Next::Done) };
+
         if plan::claim_uid(&volume).is_none() {
             // An administrator has made it available again, so the reclaim policy does not apply.
-            let is_deleted = volume.metadata.deletion_timestamp.is_some();
-            return if is_deleted {
-                self.remove_volume_finalizer(key, &volume).await
-            } else {
-                Ok(Next::Done)
-            };
+            if volume.metadata.deletion_timestamp.is_some() {
+                return self.remove_volume_finalizer(key, &volume).await;
+            }
+            return Ok(Next::Done);
         }
+
         let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
         if self.is_claimed(&volume).await? {
-            // The PersistentVolume controller would set such a volume back to Released, without end.
+            // If the PVC is bound to another volume, the PersistentVolume controller would set this one back to Released,
+            // and the two controllers would never stop.
             let claim = self.claims.get(&plan::claim_of(&volume));
             let is_spare = claim.is_some_and(|claim| plan::is_bound_to_another(&claim, key));
             if phase != "Bound" && !is_spare {
@@ -40,10 +41,12 @@ impl Controller {
             }
             return Ok(Next::Done);
         }
+
         if phase != "Released" && phase != "Failed" {
             self.patch_volume(key, &json!({"status": {"phase": "Released"}}), PatchTarget::Status).await?;
             return Ok(Next::Done);
         }
+
         let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
         match policy {
             Some("Delete") => self.delete_volume(key, &volume, handle).await,
@@ -62,6 +65,7 @@ impl Controller {
         if self.claims.get(&key).is_some_and(|claim| claim.metadata.uid == uid) {
             return Ok(true);
         }
+
         let api: Api<PersistentVolumeClaim> = Api::namespaced(self.client.clone(), &key.namespace);
         Ok(api.get_opt(&key.name).await?.is_some_and(|claim| claim.metadata.uid == uid))
     }
@@ -77,6 +81,7 @@ impl Controller {
             self.events.event(&reference(volume), EventType::Warning, "VolumeFailedDelete", note);
             return Err(error.into());
         }
+
         if volume.metadata.deletion_timestamp.is_none() {
             let preconditions = Preconditions { uid: volume.metadata.uid.clone(), resource_version: None };
             let api: Api<PersistentVolume> = Api::all(self.client.clone());

@@ -47,6 +47,7 @@ pub fn rotated_answer(zone: &Zone, query: &[u8], transport: Transport, rotation:
     if let Some(code) = refusal_code(&query) {
         return Verdict::Answer(Response::error(code).encode(&query, transport));
     }
+
     match records::resolve(zone, &query) {
         Resolution::Complete(mut response) => {
             rotate_addresses(&mut response.answers, rotation);
@@ -61,7 +62,10 @@ pub(crate) fn refusal_code(query: &Query) -> Option<ResponseCode> {
     if matches!(query.record_type, record_type::AXFR | record_type::IXFR) {
         return Some(ResponseCode::Refused);
     }
-    query.edns.filter(|edns| edns.version != 0).map(|_| ResponseCode::BadVersion)
+    if query.edns.is_some_and(|edns| edns.version != 0) {
+        return Some(ResponseCode::BadVersion);
+    }
+    None
 }
 
 /// The response to a query for a CNAME of an external name, given the upstream's response for that name, which is empty
@@ -75,6 +79,7 @@ pub fn complete_cname_response(zone: &Zone, query: &[u8], upstream: &[u8], trans
         // The CNAME was removed during the upstream query.
         return Verdict::Answer(Response::error(ResponseCode::ServerFailure).encode(&query, transport));
     };
+
     let mut response = Response { answers: aliases, ..Response::default() };
     if let Ok(upstream) = Packet::parse(upstream) {
         response.answers.extend(upstream.answers.iter().filter_map(address_or_alias));
@@ -110,8 +115,9 @@ pub fn fit_datagram(query: &[u8], response: Vec<u8>) -> Option<Vec<u8>> {
 
 /// CNAMEs stay first, since resolvers follow the chain in order. SRV and PTR records keep their order, as in CoreDNS.
 fn rotate_addresses(records: &mut [Record], rotation: u64) {
-    let others = records.iter().take_while(|record| !matches!(record.data, RecordData::Address(_))).count();
-    let addresses = &mut records[others..];
+    let first_address =
+        records.iter().take_while(|record| !matches!(record.data, RecordData::Address(_))).count();
+    let addresses = &mut records[first_address..];
     if let Some(steps) = rotation.checked_rem(addresses.len() as u64) {
         addresses.rotate_left(usize::try_from(steps).unwrap_or(0));
     }
@@ -119,7 +125,8 @@ fn rotate_addresses(records: &mut [Record], rotation: u64) {
 
 /// A SERVFAIL response.
 pub fn server_failure(query: &[u8]) -> Option<Vec<u8>> {
-    Some(Response::error(ResponseCode::ServerFailure).encode(&Query::parse(query).ok()?, Transport::Udp))
+    let query = Query::parse(query).ok()?;
+    Some(Response::error(ResponseCode::ServerFailure).encode(&query, Transport::Udp))
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl Response {
 
     fn for_client(&self, query: &[u8]) -> Option<Vec<u8>> {
         let mut message = self.message.to_vec();
-        wire::address_to(&mut message, query);
+        wire::copy_id_and_question(&mut message, query);
         if let Some(expires) = self.expires {
             let seconds_left = (expires - Instant::now()).as_secs_f32().ceil() as u32;
             wire::visit_ttls(&mut message, |ttl| *ttl = seconds_left.to_be_bytes())?;
@@ -92,7 +92,7 @@ pub(crate) struct Cache {
 #[derive(Default)]
 struct Stored {
     by_key: HashMap<Key, Arc<Response>>,
-    /// Nothing lives long enough for its use to matter, so the oldest goes first.
+    /// The eviction order. Entries expire too soon for least-recently-used eviction to pay off.
     oldest_first: VecDeque<(Key, Arc<Response>)>,
     bytes: usize,
 }
@@ -131,7 +131,7 @@ impl Drop for Participation<'_> {
 }
 
 impl Cache {
-    /// The stored response, as one to `query`.
+    /// The stored response, with the ID and question of `query`.
     pub fn get(&self, key: &Key, query: &[u8]) -> Option<Vec<u8>> {
         self.stored.lock().by_key.get(key).filter(|response| response.is_fresh())?.for_client(query)
     }

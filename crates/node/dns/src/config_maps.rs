@@ -18,7 +18,7 @@ use crate::saved::SavedFile;
 use crate::stub_domains::{COREDNS_CUSTOM, KUBE_DNS, Parser};
 use crate::updates::{Desired, Settings};
 
-/// How often a missing permission is checked again. Another API server than Skiff's does not grant it by default.
+/// How often a missing permission is checked again. Only Skiff's API server grants it by default.
 const PERMISSION_INTERVAL: Duration = Duration::from_secs(60);
 /// The most events for one version of a ConfigMap.
 const MAX_EVENTS: usize = 10;
@@ -29,7 +29,7 @@ pub(crate) const FILE: &str = "dns-settings.json";
 pub(crate) async fn follow(
     context: &Context,
     domain: &str,
-    own: &[IpAddr],
+    own_addresses: &[IpAddr],
     desired: &watch::Sender<Desired>,
     mut file: SavedFile,
 ) {
@@ -39,6 +39,7 @@ pub(crate) async fn follow(
 
     let api: Api<ConfigMap> = Api::namespaced(context.client.clone(), NAMESPACE);
     wait_for_permission(&api).await;
+
     let changed = Arc::new(Notify::new());
     let informers = [KUBE_DNS, COREDNS_CUSTOM].map(|name| {
         let selection = Selection::from(selector::named(name));
@@ -52,14 +53,14 @@ pub(crate) async fn follow(
     let mut first_lists: FuturesUnordered<_> =
         informers.iter().map(|(_, informer)| informer.synced()).collect();
     let events = Recorder::new(context, "cluster-dns", None);
-    let mut reported: BTreeMap<&str, Option<String>> = BTreeMap::new();
+    let mut reported_versions: BTreeMap<&str, Option<String>> = BTreeMap::new();
     loop {
         tokio::select! {
             () = changed.notified() => {}
             Some(()) = first_lists.next() => {}
         }
 
-        let mut parser = Parser::new(domain, own);
+        let mut parser = Parser::new(domain, own_addresses);
         for (name, informer) in &informers {
             let has_synced = informer.has_synced();
             let config_map = informer.list().pop();
@@ -71,9 +72,10 @@ pub(crate) async fn follow(
 
             let Some(config_map) = config_map else { continue };
             let version = config_map.metadata.resource_version.clone();
-            if reported.insert(*name, version.clone()) == Some(version) {
+            if reported_versions.insert(*name, version.clone()) == Some(version) {
                 continue;
             }
+
             for problem in problems.into_iter().take(MAX_EVENTS) {
                 tracing::warn!(config_map = *name, ?problem, "skipping an invalid DNS setting");
                 events.event(&reference(&*config_map), EventType::Warning, "InvalidDNSConfig", problem);
@@ -93,6 +95,7 @@ async fn wait_for_permission(api: &Api<ConfigMap>) {
     if !is_forbidden().await {
         return;
     }
+
     tracing::warn!("stub domains are off: not allowed to read the ConfigMap {NAMESPACE}/{KUBE_DNS}");
     while is_forbidden().await {
         tokio::time::sleep(PERMISSION_INTERVAL).await;

@@ -25,6 +25,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
     let mut current: Vec<Directive<'_>> = Vec::new();
     // A list of zones may go on after a comma.
     let mut continues = false;
+
     for (line, content) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
         for word in content.split('#').next().unwrap_or_default().split_whitespace() {
             match (word, current.last_mut()) {
@@ -42,9 +43,11 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
             }
             continues = !matches!(word, "{" | "}");
         }
-        continues &=
-            current.last().and_then(|last| last.words.last()).is_some_and(|word| word.ends_with(','));
+
+        let last_word = current.last().and_then(|last| last.words.last());
+        continues &= last_word.is_some_and(|word| word.ends_with(','));
     }
+
     match enclosing.first().and_then(|top| top.last()) {
         Some(open) => Err(SyntaxError::Incomplete(open.words[0].to_owned())),
         None => Ok(current),

@@ -99,8 +99,8 @@ async fn follow_agent(mut agent: UnixStream, responder: &mut Responder, port: u1
         let mut text = String::new();
         (&mut agent).take(length.into()).read_to_string(&mut text).await?;
 
-        desired =
-            desired.updated(serde_json::from_str(&text)?).context("an update refers to an unknown object")?;
+        let update = serde_json::from_str(&text)?;
+        desired = desired.updated(update).context("an update refers to an unknown object")?;
         responder.apply(&desired);
         agent.write_u16(port).await?;
     }
@@ -113,5 +113,8 @@ pub fn is_daemon(process: &Identity, data_dir: &Path) -> bool {
     if !is_same_file(&network, Path::new("/proc/self/ns/net")) {
         return false;
     }
-    matches!(process.arguments().as_slice(), [_, command, _, directory, ..] if command == COMMAND && is_same_file(Path::new(directory), data_dir))
+
+    let arguments = process.arguments();
+    let [_program, command, _data_dir_flag, directory, ..] = arguments.as_slice() else { return false };
+    command == COMMAND && is_same_file(Path::new(directory), data_dir)
 }

@@ -85,7 +85,11 @@ fn name_servers(file: &ResolvConf, except: &[IpAddr]) -> Vec<SocketAddr> {
 }
 
 /// A server and a transport, since a firewall may drop only one of the transports.
-type Upstream = (SocketAddr, Transport);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Upstream {
+    server: SocketAddr,
+    transport: Transport,
+}
 
 /// Chooses the servers for a query, and tracks which are down.
 pub struct Forwarder {
@@ -132,7 +136,8 @@ impl Forwarder {
         }
 
         let servers = self.upstreams.current_servers();
-        if std::mem::replace(&mut *self.last_servers.lock(), servers.clone()) != servers {
+        let previous = std::mem::replace(&mut *self.last_servers.lock(), servers.clone());
+        if previous != servers {
             *self.cache.lock() = Arc::default();
         }
         self.is_reading_servers.store(false, Ordering::Release);
@@ -163,14 +168,17 @@ impl Forwarder {
     ) -> Option<Vec<u8>> {
         let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
-        let stub = self.stub_domains.lock().servers_for(&queried_name(original)?).map(<[_]>::to_vec);
-        let servers =
-            stub.unwrap_or_else(|| self.default_servers()).into_iter().map(|server| (server, transport));
-        let (down, up): (Vec<Upstream>, Vec<Upstream>) =
-            servers.partition(|upstream| self.down.lock().contains_key(upstream));
+
+        let stub_servers = self.stub_domains.lock().servers_for(&queried_name(original)?).map(<[_]>::to_vec);
+        let servers = stub_servers.unwrap_or_else(|| self.default_servers());
+        let (down, up): (Vec<Upstream>, Vec<Upstream>) = servers
+            .into_iter()
+            .map(|server| Upstream { server, transport })
+            .partition(|upstream| self.down.lock().contains_key(upstream));
         for upstream in &down {
             self.recheck_down_server(*upstream, &sent, tasks);
         }
+
         let mut last = None;
         for upstream in up.iter().chain(&down) {
             let response = if down.contains(upstream) {
@@ -185,6 +193,7 @@ impl Forwarder {
             }
             last = Some(response);
         }
+
         let mut response = last?;
         response[..2].copy_from_slice(client_id);
         match transport {
@@ -207,13 +216,14 @@ impl Forwarder {
         query: &[u8],
         limit: Duration,
     ) -> Result<Option<Vec<u8>>, Elapsed> {
-        let (server, transport) = upstream;
+        let Upstream { server, transport } = upstream;
         let attempt = async {
             match transport {
                 Transport::Udp => exchange_udp(server, query).await,
                 Transport::Tcp => exchange_tcp(server, query).await,
             }
         };
+
         match timeout(limit, attempt).await? {
             Ok(response) => {
                 if self.down.lock().remove(&upstream).is_some() {
@@ -241,18 +251,25 @@ impl Forwarder {
             outcome = self.exchange(upstream, query, UPSTREAM_TIMEOUT) => outcome,
             never = probe => never,
         };
+
         if outcome.is_err() && !is_alive.load(Ordering::Relaxed) {
-            let mut down = self.down.lock();
-            if !down.contains_key(&upstream) {
-                if down.len() == MAX_DOWN {
-                    down.pop_first();
-                }
-                down.insert(upstream, false);
-                drop(down);
-                tracing::warn!(server = %upstream.0, "an upstream name server does not respond");
-            }
+            self.mark_down(upstream);
         }
         outcome.ok().flatten()
+    }
+
+    fn mark_down(&self, upstream: Upstream) {
+        let mut down = self.down.lock();
+        if down.contains_key(&upstream) {
+            return;
+        }
+
+        if down.len() == MAX_DOWN {
+            down.pop_first();
+        }
+        down.insert(upstream, false);
+        drop(down);
+        tracing::warn!(server = %upstream.server, "an upstream name server does not respond");
     }
 
     /// Sends a server that is down a copy of the query, unless an earlier copy is still in flight.
@@ -261,11 +278,12 @@ impl Forwarder {
             Some(is_checked) if !*is_checked => *is_checked = true,
             _ => return,
         }
+
         let this = self.clone();
         let query = query.to_vec();
         tasks.spawn_boxed(async move {
             if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
-                tracing::debug!(server = %upstream.0, "an upstream name server is still down");
+                tracing::debug!(server = %upstream.server, "an upstream name server is still down");
             }
             if let Some(is_checked) = this.down.lock().get_mut(&upstream) {
                 *is_checked = false;
@@ -275,17 +293,18 @@ impl Forwarder {
 
     /// Many servers truncate a response to nothing. Clients that never retry over TCP need the records that fit.
     async fn complete_over_tcp(&self, upstream: Upstream, query: &[u8], response: Vec<u8>) -> Vec<u8> {
-        let (server, transport) = upstream;
-        let over_tcp = (server, Transport::Tcp);
-        if transport == Transport::Tcp
+        let over_tcp = Upstream { transport: Transport::Tcp, ..upstream };
+        if upstream.transport == Transport::Tcp
             || !wire::is_truncated_and_empty(&response)
             || self.down.lock().contains_key(&over_tcp)
         {
             return response;
         }
-        let whole =
-            self.exchange_and_probe(over_tcp, query).await.filter(|whole| !wire::is_server_error(whole));
-        whole.unwrap_or(response)
+
+        match self.exchange_and_probe(over_tcp, query).await {
+            Some(complete) if !wire::is_server_error(&complete) => complete,
+            _ => response,
+        }
     }
 }
 
@@ -297,6 +316,7 @@ async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec
     let socket = UdpSocket::bind(any).await?;
     socket.connect(upstream).await?;
     socket.send(query).await?;
+
     let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
     loop {
         response.clear();

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use offload::Mutex;
 
 const MAX_FORWARDS: usize = 1000;
-/// Beyond that, so many are reserved for the clients that have few.
+/// Additional capacity, for clients with fewer than [`FEW`] queries in flight.
 const RESERVED_FORWARDS: usize = 500;
 const FEW: usize = 10;
 

@@ -184,6 +184,7 @@ impl Query {
         if message.len() < HEADER_BYTES || flags & FLAG_RESPONSE != 0 {
             return Err(InvalidQuery::NotAQuery);
         }
+
         let reject = |code: ResponseCode| {
             let flags = FLAG_RESPONSE | flags & OPCODE_MASK | code as u16;
             InvalidQuery::Rejected([id, flags, 0, 0, 0, 0].map(u16::to_be_bytes).concat())
@@ -198,15 +199,19 @@ impl Query {
         if reader.read_u16()? != 1 {
             return None;
         }
+
+        // The answer, authority and additional sections.
         let mut record_count = 0;
         for _ in 0..3 {
             record_count += usize::from(reader.read_u16()?);
         }
+
         // The first name of a message has nothing before it to point to.
         let (labels, false) = reader.read_labels()? else { return None };
         let name = Name::from_labels(labels)?;
         let record_type = reader.read_u16()?;
         let class = reader.read_u16()?;
+
         let mut edns = None;
         let mut is_personal = false;
         for _ in 0..record_count {
@@ -218,6 +223,7 @@ impl Query {
             let flags = reader.read_u16()?;
             let data_length = reader.read_u16()?;
             let data = reader.read_bytes(usize::from(data_length))?;
+
             is_personal |= !is_opt || version != 0 || has_meaningful_option(data);
             if is_opt {
                 edns = Some(Edns { udp_payload, version, flags });
@@ -337,6 +343,7 @@ impl Response {
         let option = query.response_option(self.code);
         let limit = query.size_limit(transport) - option.len();
         let mut writer = Writer::with_question(&query.name, query);
+
         let mut flags = FLAG_RESPONSE | FLAG_RECURSION_AVAILABLE | self.code as u16 & 0xf;
         flags |= query.flags & (FLAG_RECURSION_DESIRED | FLAG_CHECKING_DISABLED);
         if matches!(self.code, ResponseCode::NoError | ResponseCode::NameError) {
@@ -345,11 +352,11 @@ impl Response {
         if self.is_truncated {
             flags |= FLAG_TRUNCATED;
         }
+
         let mut counts = [0; 3];
-        'sections: for (section, records) in
-            [&self.answers, &self.authority, &self.additional].iter().enumerate()
-        {
-            for record in *records {
+        let sections = [&self.answers, &self.authority, &self.additional];
+        'sections: for (section, records) in sections.into_iter().enumerate() {
+            for record in records {
                 let start = writer.message.len();
                 writer.write_record(record);
                 if writer.message.len() > limit {
@@ -360,6 +367,7 @@ impl Response {
                 counts[section] += 1;
             }
         }
+
         writer.finish(query.id, flags, counts, &option);
         writer.message
     }
@@ -393,11 +401,13 @@ impl<'a> Writer<'a> {
 
     fn write_name(&mut self, name: &'a Name, may_compress: bool) {
         for (label, suffix) in name.labels_with_suffixes() {
-            if let Some(offset) = self.offsets.get(suffix).filter(|_| may_compress) {
+            if may_compress && let Some(offset) = self.offsets.get(suffix) {
                 return self.write_u16(POINTER | offset);
             }
-            if let Some(offset) =
-                u16::try_from(self.message.len()).ok().filter(|offset| offset & POINTER == 0)
+
+            // A pointer has only 14 bits for the offset.
+            if let Ok(offset) = u16::try_from(self.message.len())
+                && offset & POINTER == 0
             {
                 self.offsets.entry(suffix).or_insert(offset);
             }
@@ -420,6 +430,8 @@ impl<'a> Writer<'a> {
         });
         self.write_u16(CLASS_INTERNET);
         self.message.extend(record.ttl_seconds.to_be_bytes());
+
+        // The length precedes the data, but compression decides it, so it is filled in afterwards.
         self.write_u16(0);
         let start = self.message.len();
         self.write_record_data(record);

@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use crate::zone::NodeAddresses;
 
-/// How often a missing permission is checked again. Another API server than Skiff's does not grant it by default.
+/// How often a missing permission is checked again. Only Skiff's API server grants it by default.
 const PERMISSION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The informers, each once it has synced.
@@ -76,6 +76,7 @@ async fn follow<K>(
         }
         tokio::time::sleep(PERMISSION_INTERVAL).await;
     }
+
     let informer = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
     let notify = changed.clone();
     informer.on_change(move |change| {
@@ -83,6 +84,7 @@ async fn follow<K>(
             notify.notify_one();
         }
     });
+
     informer.synced().await;
     synced.get_or_init(|| informer);
     changed.notify_one();

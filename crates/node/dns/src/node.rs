@@ -61,7 +61,8 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<()> {
         wanted_port: watch::Sender::default(),
         active_port: watch::Sender::default(),
     };
-    let monitor = rules.try_out().await.inspect_err(|error| {
+
+    let monitor = rules.check_and_monitor().await.inspect_err(|error| {
         tracing::warn!(%error, "failed to load the DNS packet rules; listening on port 53 itself");
     });
     let is_redirected = monitor.is_ok();
@@ -72,15 +73,16 @@ pub async fn run(context: Context, config: NodeConfig) -> Result<()> {
     };
 
     let desired = watch::Sender::default();
-    let stubs =
+    let keep_stub_domains =
         config_maps::follow(&context, domain, addresses, &desired, config.saved_file(config_maps::FILE));
     let changed = Arc::new(Notify::new());
     let namespaces_and_nodes = NamespacesAndNodes::default();
     let (objects, unsaved) = watch::channel(Arc::default());
     let keep_zone =
         follow_services(&context, &config, &desired, &rules.roles, &namespaces_and_nodes, &changed, objects);
-    let follow =
-        async { tokio::join!(keep_zone, namespaces_and_nodes.start(&context, &changed), keep_rules, stubs) };
+    let follow = async {
+        tokio::join!(keep_zone, namespaces_and_nodes.start(&context, &changed), keep_rules, keep_stub_domains)
+    };
 
     let work = async {
         tokio::select! {
@@ -149,7 +151,7 @@ impl Rules<'_> {
     }
 
     /// Checks that the rules can be loaded, and returns the signal that another program changed them.
-    async fn try_out(&self) -> Result<mpsc::Receiver<()>, NftError> {
+    async fn check_and_monitor(&self) -> Result<mpsc::Receiver<()>, NftError> {
         self.nft.apply(&redirect::trial_script(self.addresses)).await?;
         self.nft.monitor(&[redirect::TABLE])
     }
@@ -184,6 +186,7 @@ impl Rules<'_> {
         if self.active_port.borrow().is_none() {
             return Ok(());
         }
+
         for address in self.addresses {
             if transport::reservation::check_free(SocketAddr::new(*address, DNS_PORT)).is_err() {
                 return self.apply(Some(&vec![Role::Passive; self.addresses.len()])).await;
@@ -244,7 +247,9 @@ async fn follow_services(
         };
         let wanted: Vec<Role> = addresses.iter().map(role_of).collect();
         if roles.borrow().as_ref() != Some(&wanted) {
-            tracing::info!(?addresses, roles = ?wanted, "cluster DNS");
+            for (address, role) in addresses.iter().zip(&wanted) {
+                tracing::info!(%address, role = role.as_str(), "cluster DNS");
+            }
             roles.send_replace(Some(wanted));
             let served = addresses.iter().copied().filter(|address| role_of(address) == Role::Serving);
             config.served_addresses.send_replace(Some(served.collect()));

@@ -34,6 +34,7 @@ pub fn resolve(zone: &Zone, query: &Query) -> Resolution {
     {
         return resolve_reverse(zone, &query.name, address);
     }
+
     let is_address_query = matches!(query.record_type, record_type::A | record_type::AAAA);
     let mut response = Response::default();
     match zone.look_up(&name) {
@@ -50,9 +51,9 @@ pub fn resolve(zone: &Zone, query: &Query) -> Resolution {
         Lookup::Missing => response.code = ResponseCode::NameError,
         Lookup::Alias(target) if is_address_query => return follow_aliases(zone, query, target),
         Lookup::Alias(target) if query.record_type == record_type::CNAME => {
-            response
-                .answers
-                .extend(Name::parse(target).map(|target| record(&query.name, RecordData::Cname(target))));
+            if let Some(target) = Name::parse(target) {
+                response.answers.push(record(&query.name, RecordData::Cname(target)));
+            }
         }
         // In CoreDNS, other types do not follow an ExternalName.
         Lookup::Alias(_) => {}
@@ -82,15 +83,16 @@ fn add_records(zone: &Zone, query: &Query, name: &str, targets: &[Target], respo
         }
         record_type::SRV => add_service_records(&query.name, targets, response),
         record_type::SOA if is_apex => {
-            let owner = query.name.clone();
-            response.answers.extend(start_of_authority(zone).map(|soa| Record { owner, ..soa }));
+            if let Some(soa) = start_of_authority(zone) {
+                response.answers.push(Record { owner: query.name.clone(), ..soa });
+            }
         }
         record_type::NS if is_apex => {
             let (host, addresses) = zone.name_server();
             let Some(host) = Name::parse(&host) else { return };
-            response
-                .additional
-                .extend(addresses.iter().map(|address| record(&host, RecordData::Address(*address))));
+            for address in addresses {
+                response.additional.push(record(&host, RecordData::Address(*address)));
+            }
             response.answers.push(record(&query.name, RecordData::Ns(host)));
         }
         record_type::TXT if name.strip_prefix("dns-version.") == Some(zone.domain()) => {
@@ -108,9 +110,10 @@ fn address_records(
     addresses: impl Iterator<Item = IpAddr>,
     ttl_seconds: u32,
 ) -> Vec<Record> {
+    let wants_ipv4 = query.record_type == record_type::A;
     let mut seen = BTreeSet::new();
     addresses
-        .filter(|address| address.is_ipv4() == (query.record_type == record_type::A) && seen.insert(*address))
+        .filter(|address| address.is_ipv4() == wants_ipv4 && seen.insert(*address))
         .map(|address| Record { owner: owner.clone(), ttl_seconds, data: RecordData::Address(address) })
         .collect()
 }
@@ -119,6 +122,7 @@ fn address_records(
 fn add_service_records(owner: &Name, targets: &[Target], response: &mut Response) {
     // The targets share a weight of 100. Zero would mean "hardly ever".
     let weight = u16::try_from(100 / targets.len().max(1)).unwrap_or_default().max(1);
+
     let mut seen_ports = BTreeSet::new();
     let mut seen_addresses = BTreeSet::new();
     for target in targets {
@@ -144,6 +148,7 @@ fn follow_aliases<'a>(zone: &'a Zone, query: &Query, mut target: &'a str) -> Res
         };
         answers.push(record(&owner, RecordData::Cname(target_name.clone())));
         owner = target_name;
+
         let addresses = match zone.look_up(&owner.to_lowercase()) {
             Lookup::Alias(next) => {
                 target = next;
@@ -166,6 +171,7 @@ fn follow_aliases<'a>(zone: &'a Zone, query: &Query, mut target: &'a str) -> Res
         answers.extend(addresses);
         return Resolution::Complete(Response { answers, ..Response::default() });
     }
+
     complete(zone, Response::default())
 }
 
@@ -178,6 +184,7 @@ fn resolve_reverse(zone: &Zone, owner: &Name, address: IpAddr) -> Resolution {
     } else {
         (nodes.as_slice(), NODE_TTL_SECONDS)
     };
+
     let pointer = |host| Record { owner: owner.clone(), ttl_seconds, data: RecordData::Ptr(host) };
     let answers: Vec<Record> = hosts.iter().filter_map(|host| Name::parse(host)).map(pointer).collect();
     if answers.is_empty() {

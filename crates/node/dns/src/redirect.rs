@@ -23,6 +23,16 @@ pub enum Role {
     Standby,
 }
 
+impl Role {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Serving => "serving",
+            Role::Passive => "passive",
+            Role::Standby => "standby",
+        }
+    }
+}
+
 /// A script that sets the rules. Without `roles`, it keeps those of an earlier process.
 pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String {
     let mut queries = Vec::new();
@@ -43,10 +53,17 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
             ));
         }
     }
+
     let mut script = format!("add table inet {TABLE}\n");
     script += &chain("queries", "filter hook input priority 400", &queries);
     script += &chain("responses", "filter hook output priority -450", &responses);
-    let Some(roles) = roles else { return script };
+    if let Some(roles) = roles {
+        script += &role_chains(addresses, port, roles);
+    }
+    script
+}
+
+fn role_chains(addresses: &[IpAddr], port: u16, roles: &[Role]) -> String {
     let mut claims = Vec::new();
     let mut rejects = Vec::new();
     for (address, role) in addresses.iter().zip(roles) {
@@ -59,7 +76,8 @@ pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String
             Role::Standby => rejects.push(format!("{to_address} {{ 53, {port} }} reject")),
         }
     }
-    script += &chain("claim-in", "nat hook prerouting priority -110", &claims);
+
+    let mut script = chain("claim-in", "nat hook prerouting priority -110", &claims);
     script += &chain("claim-out", "nat hook output priority -110", &claims);
     script + &chain("standby", "filter hook input priority 390", &rejects)
 }
@@ -80,8 +98,11 @@ fn family(address: &IpAddr) -> &'static str {
 
 fn chain(name: &str, hook: &str, rules: &[String]) -> String {
     let chain = format!("inet {TABLE} {name}");
-    let head = format!("add chain {chain} {{ type {hook}; policy accept; }}\nflush chain {chain}\n");
-    rules.iter().fold(head, |script, rule| format!("{script}add rule {chain} {rule}\n"))
+    let mut script = format!("add chain {chain} {{ type {hook}; policy accept; }}\nflush chain {chain}\n");
+    for rule in rules {
+        script += &format!("add rule {chain} {rule}\n");
+    }
+    script
 }
 
 #[cfg(test)]

@@ -44,6 +44,7 @@ impl Responder {
             config.resolv_conf.clone()
         };
         let upstreams = Upstreams::File { path, except: config.addresses.clone() };
+
         Self {
             zone: Arc::new(RwLock::new(Arc::new(Zone::unsynced(&config.domain)))),
             forwarder: Arc::new(Forwarder::new(upstreams, entropy.clone())),
@@ -82,27 +83,22 @@ impl Responder {
         let mut servers = Vec::new();
         for address in &self.config.addresses {
             let listen = SocketAddr::new(*address, port);
-            servers.push(
-                Server::with_forwarder(
-                    listen,
-                    self.zone.clone(),
-                    self.forwarder.clone(),
-                    self.entropy.clone(),
-                )
-                .await?,
+            let bound = Server::with_forwarder(
+                listen,
+                self.zone.clone(),
+                self.forwarder.clone(),
+                self.entropy.clone(),
             );
+            servers.push(bound.await?);
         }
         Ok(servers)
     }
 
     pub fn apply(&mut self, desired: &Desired) {
         let ResponderConfig { addresses, domain, .. } = &self.config;
+        let served_objects = self.served.objects.as_ref();
         if let Some(objects) = &desired.objects
-            && self
-                .served
-                .objects
-                .as_ref()
-                .is_none_or(|served| !desired.are_objects_saved && !Arc::ptr_eq(served, objects))
+            && served_objects.is_none_or(|served| !desired.are_objects_saved && !Arc::ptr_eq(served, objects))
         {
             let zone = Arc::new(objects.zone(domain, addresses));
             *self.zone.write() = zone;

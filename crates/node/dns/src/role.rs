@@ -26,12 +26,10 @@ pub fn is_replaced(
     services: &[impl Deref<Target = Service>],
     slices: &[impl Deref<Target = EndpointSlice>],
 ) -> bool {
-    let has_address = |service: &&Service| {
-        let mut addresses =
-            service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip));
-        addresses.any(|text| text.parse() == Ok(address))
+    let Some(service) = services.iter().find(|service| has_cluster_ip(service, address)) else {
+        return false;
     };
-    let Some(service) = services.iter().map(Deref::deref).find(has_address) else { return false };
+
     let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
     slices.iter().map(Deref::deref).any(|slice| {
         let owner =
@@ -41,6 +39,11 @@ pub fn is_replaced(
             && slice.address_type == family
             && has_serving_endpoint(slice)
     })
+}
+
+fn has_cluster_ip(service: &Service, address: IpAddr) -> bool {
+    let Some(spec) = &service.spec else { return false };
+    spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip).any(|text| text.parse() == Ok(address))
 }
 
 #[cfg(test)]

@@ -48,11 +48,12 @@ impl SavedFile {
         &mut self,
         contents: impl FnOnce() -> T + Send + 'static,
     ) -> usize {
-        let Some(path) = self.path.clone() else { return 0 };
+        let Some(path) = &self.path else { return 0 };
+        let target = path.clone();
         let written = self.written;
         let saving = small_code::spawn_blocking(move || {
             let bytes = serde_json::to_vec(&Envelope { format: FORMAT, contents: contents() })?;
-            anyhow::Ok((write_if_changed(&path, &bytes, written)?, bytes.len()))
+            anyhow::Ok((write_if_changed(&target, &bytes, written)?, bytes.len()))
         });
 
         match saving.await.unwrap_or_else(|error| Err(error.into())) {
@@ -61,7 +62,7 @@ impl SavedFile {
                 size
             }
             Err(error) => {
-                tracing::warn!(%error, path = ?self.path, "failed to save DNS data for a restart without a server");
+                tracing::warn!(%error, path = %path.display(), "failed to save DNS data for a restart without a server");
                 0
             }
         }
@@ -70,7 +71,7 @@ impl SavedFile {
 
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     ensure!(path.stat()?.len() <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
-    // From a string, as the API client decodes, or Services would get a second decoder.
+    // Decoding from a string, as the API client does, avoids a second copy of the decoder in the binary.
     let Envelope { format, contents } = serde_json::from_str(&offload::fs::read_to_string(path)?)?;
     ensure!(format == FORMAT, "it has the unknown format {format}");
     Ok(contents)

@@ -55,7 +55,7 @@ pub enum Error {
 pub struct Server {
     udp: UdpSocket,
     tcp: Listener,
-    shared: QueryHandler,
+    handler: QueryHandler,
 }
 
 #[derive(Clone)]
@@ -96,8 +96,9 @@ impl Server {
         };
         let tcp = tcp.map_err(failed)?;
         let udp = UdpSocket::bind(tcp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        let shared = QueryHandler { zone, forwarder, entropy, forward_limit: Arc::default() };
-        Ok(Self { udp, tcp, shared })
+
+        let handler = QueryHandler { zone, forwarder, entropy, forward_limit: Arc::default() };
+        Ok(Self { udp, tcp, handler })
     }
 
     /// The bound address, with the port chosen by the kernel if it was 0.
@@ -107,15 +108,15 @@ impl Server {
 
     /// Serves on `tasks` until shutdown.
     pub fn start(self, tasks: &TaskTracker, shutdown: &CancellationToken) {
-        let Self { udp, tcp, shared } = self;
-        let datagrams = serve_udp(Arc::new(udp), shared.clone(), tasks.clone());
-        let connections = serve_tcp(tcp, shared, tasks.clone());
+        let Self { udp, tcp, handler } = self;
+        let datagrams = serve_udp(Arc::new(udp), handler.clone(), tasks.clone());
+        let connections = serve_tcp(tcp, handler, tasks.clone());
         tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(datagrams));
         tasks.spawn_boxed(shutdown.clone().run_until_cancelled_owned(connections));
     }
 }
 
-async fn serve_udp(socket: Arc<UdpSocket>, shared: QueryHandler, tasks: TaskTracker) {
+async fn serve_udp(socket: Arc<UdpSocket>, handler: QueryHandler, tasks: TaskTracker) {
     let mut buffer = vec![0; MAX_QUERY_BYTES];
     loop {
         let (length, client) = match socket.recv_from(&mut buffer).await {
@@ -126,21 +127,22 @@ async fn serve_udp(socket: Arc<UdpSocket>, shared: QueryHandler, tasks: TaskTrac
                 continue;
             }
         };
+
         let query = &buffer[..length];
-        match shared.answer(query, Transport::Udp) {
+        match handler.look_up(query, Transport::Udp) {
             Lookup { verdict: Verdict::Answer(bytes), rewritten: None } => {
                 send(&socket, &bytes, client).await
             }
             Lookup { verdict: Verdict::Ignore, .. } => {}
             lookup => {
                 let socket = socket.clone();
-                let shared = shared.clone();
+                let handler = handler.clone();
                 let query = query.to_vec();
                 let checks = tasks.clone();
                 tasks.spawn_isolated(async move {
-                    if let Some(bytes) =
-                        shared.respond(lookup, &query, Transport::Udp, client.ip(), &checks).await
-                    {
+                    let response =
+                        handler.respond(lookup, &query, Transport::Udp, client.ip(), &checks).await;
+                    if let Some(bytes) = response {
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -155,15 +157,15 @@ async fn send(socket: &UdpSocket, bytes: &[u8], client: SocketAddr) {
     }
 }
 
-async fn serve_tcp(listener: Listener, shared: QueryHandler, tasks: TaskTracker) {
+async fn serve_tcp(listener: Listener, handler: QueryHandler, tasks: TaskTracker) {
     let limit = FairConnectionLimit::new(MAX_CONNECTIONS);
     loop {
         let (stream, client, slot) = limit.accept(&listener).await;
-        let shared = shared.clone();
+        let handler = handler.clone();
         let checks = tasks.clone();
         tasks.spawn_isolated(async move {
-            if let Some(Err(error)) = slot.run(serve_connection(stream, client.ip(), &shared, &checks)).await
-            {
+            let outcome = slot.run(serve_connection(stream, client.ip(), &handler, &checks)).await;
+            if let Some(Err(error)) = outcome {
                 tracing::debug!(%client, %error, "connection closed");
             }
         });
@@ -174,13 +176,13 @@ async fn serve_tcp(listener: Listener, shared: QueryHandler, tasks: TaskTracker)
 async fn serve_connection(
     mut stream: TcpStream,
     client: IpAddr,
-    shared: &QueryHandler,
+    handler: &QueryHandler,
     tasks: &TaskTracker,
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
-        let lookup = shared.answer(&query, Transport::Tcp);
-        if let Some(bytes) = shared.respond(lookup, &query, Transport::Tcp, client, tasks).await {
+        let lookup = handler.look_up(&query, Transport::Tcp);
+        if let Some(bytes) = handler.respond(lookup, &query, Transport::Tcp, client, tasks).await {
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -193,7 +195,7 @@ impl QueryHandler {
     }
 
     /// The rotation is random: with a counter, clients that send A and AAAA queries in pairs would never see a change.
-    fn answer(&self, query: &[u8], transport: Transport) -> Lookup {
+    fn look_up(&self, query: &[u8], transport: Transport) -> Lookup {
         let rewritten = match self.forwarder.stub_domains().apply_plugins(query, transport) {
             Outcome::Answer(bytes) => return Lookup { verdict: Verdict::Answer(bytes), rewritten: None },
             Outcome::Rewritten(rewritten) => Some(rewritten),
@@ -214,7 +216,7 @@ impl QueryHandler {
         tasks: &TaskTracker,
     ) -> Option<Vec<u8>> {
         let query = rewritten.as_deref().unwrap_or(original);
-        let mut answer = match verdict {
+        let mut response = match verdict {
             Verdict::Answer(bytes) => Some(bytes),
             Verdict::Ignore => return None,
             Verdict::Forward => self.query_upstream(original, query, transport, client, tasks).await,
@@ -227,14 +229,15 @@ impl QueryHandler {
                 }
             }
         };
+
         if rewritten.is_some() {
-            answer = answer.and_then(|response| restore_name(original, &response));
+            response = response.and_then(|bytes| restore_name(original, &bytes));
             // The client's name may be the longer one.
             if transport == Transport::Udp {
-                answer = answer.and_then(|response| fit_datagram(original, response));
+                response = response.and_then(|bytes| fit_datagram(original, bytes));
             }
         }
-        answer.or_else(|| server_failure(original))
+        response.or_else(|| server_failure(original))
     }
 
     /// The response for the target of an ExternalName, which `hosts` may have.

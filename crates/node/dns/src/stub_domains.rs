@@ -62,9 +62,13 @@ impl StubDomains {
         let Some(query) = Query::parse(query).ok().filter(|query| refusal_code(query).is_none()) else {
             return Outcome::Unchanged;
         };
+
         let name = query.name.to_lowercase();
-        let domain = self.longest_domain(&name).filter(|_| !is_in_zone(&name, &self.cluster_domain));
-        domain.map_or(&self.main, |domain| &*domain.plugins).apply(&query, transport)
+        let plugins = match self.longest_domain(&name) {
+            Some(domain) if !is_in_zone(&name, &self.cluster_domain) => &*domain.plugins,
+            _ => &self.main,
+        };
+        plugins.apply(&query, transport)
     }
 }
 
@@ -99,7 +103,9 @@ impl<'a> Parser<'a> {
                 _ if data.values().any(|other| other.contains(&format!("/custom/{key}"))) => continue,
                 _ => Err(anyhow!("only keys that end in .server or .override are supported")),
             };
-            problems.extend(result.err().map(|problem| format!("{key}: {problem}")));
+            if let Err(problem) = result {
+                problems.push(format!("{key}: {problem}"));
+            }
         }
         problems
     }
@@ -121,6 +127,7 @@ impl<'a> Parser<'a> {
     fn add_stub_domains(&mut self, text: &str) -> Result<()> {
         let domains: BTreeMap<String, Vec<String>> = serde_json::from_str(text)
             .map_err(|error| anyhow!("must be a JSON object of domains and lists of addresses: {error}"))?;
+
         let mut outcome = Ok(());
         // The domains after an invalid one still apply. Only the first error is reported.
         for (domain, servers) in &domains {
@@ -140,6 +147,7 @@ impl<'a> Parser<'a> {
             Ok(entries) => entries,
             Err(error) => return vec![error.to_string()],
         };
+
         let mut problems = Vec::new();
         for entry in &entries {
             if is_override {
@@ -160,6 +168,7 @@ impl<'a> Parser<'a> {
                 plugins.add(directive, false, files)?;
             }
         }
+
         let servers = forwarded_to(block)?;
         if plugins.is_empty() && servers.is_none() {
             bail!("there is no `forward`, `hosts` or `rewrite`");
@@ -167,6 +176,7 @@ impl<'a> Parser<'a> {
         if !plugins.is_empty() && zones(block).any(|zone| zone == ".") {
             bail!("`hosts` and `rewrite` for all names belong in a key that ends in .override");
         }
+
         let plugins = Arc::new(plugins);
         let mut outcome = Ok(());
         for zone in zones(block) {
@@ -182,11 +192,7 @@ impl<'a> Parser<'a> {
 
     fn insert_block(&mut self, given: &str, servers: Option<&[&str]>, plugins: Arc<Plugins>) -> Result<()> {
         let domain = given.strip_suffix('.').unwrap_or(given).to_ascii_lowercase();
-        let is_label = |label: &str| {
-            (1..64).contains(&label.len())
-                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        };
-        if given != "." && (domain.len() > 253 || !domain.split('.').all(is_label)) {
+        if given != "." && (domain.len() > 253 || !domain.split('.').all(is_valid_label)) {
             bail!("{given:?} is not a domain name");
         }
         if format!(".{domain}").ends_with(&format!(".{}", self.cluster_domain)) {
@@ -201,6 +207,7 @@ impl<'a> Parser<'a> {
         if self.domains.domains.len() == MAX_DOMAINS {
             bail!("there are more than {MAX_DOMAINS} domains");
         }
+
         let servers = servers
             .unwrap_or_default()
             .iter()
@@ -221,6 +228,11 @@ impl<'a> Parser<'a> {
             _ => bail!("{text:?} is not an IP address with an optional port"),
         }
     }
+}
+
+fn is_valid_label(label: &str) -> bool {
+    (1..64).contains(&label.len())
+        && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 /// The servers of a block's `forward`, which must be for all names of the block.

@@ -117,6 +117,7 @@ impl Supervisor<'_> {
         arguments.extend(addresses.iter().map(|address| format!("--address={address}")));
         arguments.push(format!("--cluster-domain={domain}"));
         arguments.push(format!("--logging-format={}", api_client::options::log_format().as_str()));
+
         if !resolv_conf.as_os_str().is_empty() {
             arguments.push(format!("--resolv-conf={}", resolv_conf.display()));
         }
@@ -169,7 +170,9 @@ impl Supervisor<'_> {
         let mut backoff = CONNECT_BACKOFF;
         loop {
             backoff.wait().await;
-            if let Some(connection) = self.connect().await.filter(|connection| connection.daemon == daemon) {
+            if let Some(connection) = self.connect().await
+                && connection.daemon == daemon
+            {
                 return Ok(connection);
             }
             ensure!(daemon.is_alive(), "the DNS daemon did not start; see {}", self.log_file().display());

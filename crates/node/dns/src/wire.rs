@@ -22,6 +22,7 @@ pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>>
     for _ in 0..read_u16(response, QUESTION_COUNT)? {
         end = skip_name(response, end)? + 4;
     }
+
     let mut kept: u16 = 0;
     for _ in 0..read_u16(response, ANSWER_COUNT)? {
         // The name is followed by type, class, TTL and the length of the data.
@@ -33,12 +34,16 @@ pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>>
         end = next;
         kept += 1;
     }
+    if end > limit {
+        return None;
+    }
+
     // Compression pointers point backwards, so a prefix of the message stays valid.
-    let mut cut = response.get(..end).filter(|_| end <= limit)?.to_vec();
+    let mut cut = response.get(..end)?.to_vec();
     cut[2] |= TRUNCATED;
-    cut[6..8].copy_from_slice(&kept.to_be_bytes());
+    cut[ANSWER_COUNT..AUTHORITY_COUNT].copy_from_slice(&kept.to_be_bytes());
     // No authority records, and no additional one but the OPT record.
-    cut[8..HEADER_BYTES].copy_from_slice(&[0, 0, 0, u8::from(!option.is_empty())]);
+    cut[AUTHORITY_COUNT..HEADER_BYTES].copy_from_slice(&[0, 0, 0, u8::from(!option.is_empty())]);
     cut.extend_from_slice(option);
     Some(cut)
 }
@@ -68,13 +73,14 @@ fn question(message: &[u8]) -> Option<&[u8]> {
 
 /// Whether a response repeats the question of `query`, in any case.
 pub fn has_question_of(response: &[u8], query: &[u8]) -> bool {
-    question(response)
-        .zip(question(query))
-        .is_some_and(|(repeated, asked)| repeated.eq_ignore_ascii_case(asked))
+    match (question(response), question(query)) {
+        (Some(repeated), Some(original)) => repeated.eq_ignore_ascii_case(original),
+        _ => false,
+    }
 }
 
 /// Gives a response the ID of `query` and its spelling of the name. Some clients vary the case, and check it.
-pub fn address_to(response: &mut [u8], query: &[u8]) {
+pub fn copy_id_and_question(response: &mut [u8], query: &[u8]) {
     response[..2].copy_from_slice(&query[..2]);
     if has_question_of(response, query)
         && let Some(asked) = question(query)

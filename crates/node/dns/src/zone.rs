@@ -68,6 +68,13 @@ struct ServiceObjects {
     slices: Vec<Arc<EndpointSlice>>,
 }
 
+/// A port of a Service or an EndpointSlice.
+struct Port<'a> {
+    name: Option<&'a str>,
+    protocol: Option<&'a str>,
+    number: Option<i32>,
+}
+
 /// The labels before a Service's name. An empty one matches everything.
 #[derive(Clone, Copy, Default)]
 struct Filter<'a> {
@@ -94,19 +101,17 @@ impl<'a> Filter<'a> {
 
     /// The numbers of the matching ports. An object without ports still has addresses, so it counts as having one
     /// port without a name, protocol or number.
-    fn matching_ports<'p>(
-        self,
-        ports: impl Iterator<Item = (&'p Option<String>, &'p Option<String>, Option<i32>)>,
-    ) -> Vec<Option<u16>> {
-        let matches = |wanted: &str, actual: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(actual);
+    fn matching_ports<'p>(self, ports: impl Iterator<Item = Port<'p>>) -> Vec<Option<u16>> {
         let mut ports = ports.peekable();
         if ports.peek().is_none() && self.port_name.is_empty() && self.protocol.is_empty() {
             return vec![None];
         }
+
+        let matches = |wanted: &str, actual: &str| wanted.is_empty() || wanted.eq_ignore_ascii_case(actual);
         ports
-            .filter(|(name, ..)| matches(self.port_name, name.as_deref().unwrap_or_default()))
-            .filter(|(_, protocol, _)| matches(self.protocol, protocol.as_deref().unwrap_or("TCP")))
-            .map(|(.., number)| number.and_then(|number| u16::try_from(number).ok()))
+            .filter(|port| matches(self.port_name, port.name.unwrap_or_default()))
+            .filter(|port| matches(self.protocol, port.protocol.unwrap_or("TCP")))
+            .map(|port| u16::try_from(port.number?).ok())
             .collect()
     }
 }
@@ -125,6 +130,7 @@ impl Zone {
                 zone.objects_of(namespace, name).service = Some(service.clone());
             }
         }
+
         for slice in slices {
             let labels = slice.metadata.labels.as_ref();
             let service = labels.and_then(|labels| labels.get("kubernetes.io/service-name"));
@@ -175,8 +181,9 @@ impl Zone {
         let Some(prefix) = prefix.filter(|prefix| prefix.is_empty() || prefix.ends_with('.')) else {
             return self.nodes.get(name).map_or(Lookup::Outside, |addresses| Lookup::Node(addresses));
         };
+
         let labels: Vec<&str> = prefix.split_terminator('.').rev().collect();
-        // Only CoreDNS's parents exist without records. Any other such name, like `_tcp.web`, must be NXDOMAIN:
+        // Only the parent names that CoreDNS knows exist without records. Any other, like `_tcp.web`, must be NXDOMAIN:
         // musl ends its search at the first name that exists.
         let found = match labels[..] {
             [] | ["svc" | "pod" | "dns-version"] => Some(Lookup::Targets(Vec::new())),
@@ -185,11 +192,9 @@ impl Zone {
                     |address: &IpAddr| Target { host: name.to_owned(), address: *address, port: None };
                 Some(Lookup::Targets(self.name_server_addresses.iter().map(target).collect()))
             }
-            ["svc" | "pod", namespace] => {
-                self.has_namespace(namespace).then_some(Lookup::Targets(Vec::new()))
-            }
-            ["pod", namespace, pod, ref rest @ ..] => {
-                Filter::parse(rest).and_then(|_| self.look_up_pod(namespace, pod))
+            ["svc" | "pod", namespace] if self.has_namespace(namespace) => Some(Lookup::Targets(Vec::new())),
+            ["pod", namespace, pod, ref rest @ ..] if Filter::parse(rest).is_some() => {
+                self.look_up_pod(namespace, pod)
             }
             ["svc", namespace, service, ref rest @ ..] => {
                 Filter::parse(rest).and_then(|filter| self.look_up_service(namespace, service, filter))
@@ -199,7 +204,7 @@ impl Zone {
         found.unwrap_or(if self.has_synced { Lookup::Missing } else { Lookup::NotYet })
     }
 
-    /// A Service proves its namespace, whose own event may come later.
+    /// A Service implies that its namespace exists, even if the Namespace's event has not arrived yet.
     fn has_namespace(&self, namespace: &str) -> bool {
         self.services.contains_key(namespace)
             || self.namespaces.as_ref().is_some_and(|all| all.contains(namespace))
@@ -210,6 +215,7 @@ impl Zone {
         if self.namespaces.is_some() && !self.has_namespace(namespace) {
             return None;
         }
+
         let address: IpAddr =
             [".", ":"].into_iter().find_map(|separator| pod.replace('-', separator).parse().ok())?;
         let host = format!("{pod}.{namespace}.pod.{}", self.domain);
@@ -220,25 +226,32 @@ impl Zone {
         let objects = self.services.get(namespace)?.get(name)?;
         let spec = objects.service.as_ref()?.spec.as_ref()?;
         if spec.type_.as_deref() == Some("ExternalName") {
+            let target = spec.external_name.as_ref()?;
             // An address is no valid target of a CNAME, and CoreDNS does not serve it as an A record either.
-            let target = spec.external_name.as_ref().filter(|target| target.parse::<IpAddr>().is_err())?;
-            return filter.is_empty().then(|| Lookup::Alias(target.trim_end_matches('.')));
+            if target.parse::<IpAddr>().is_ok() || !filter.is_empty() {
+                return None;
+            }
+            return Some(Lookup::Alias(target.trim_end_matches('.')));
         }
+
         let service_host = self.service_host(namespace, name);
         // Endpoints have names under every Service: charts often give a StatefulSet one that has a cluster IP.
         if spec.cluster_ip.as_deref() == Some("None") || !filter.hostname.is_empty() {
             return look_up_endpoints(&objects.slices, &service_host, filter);
         }
-        let ports = spec.ports.iter().flatten().map(|port| (&port.name, &port.protocol, Some(port.port)));
+
+        let ports = spec.ports.iter().flatten().map(|port| Port {
+            name: port.name.as_deref(),
+            protocol: port.protocol.as_deref(),
+            number: Some(port.port),
+        });
         let mut targets = Vec::new();
         for port in filter.matching_ports(ports) {
-            targets.extend(cluster_ips(spec).map(|address| Target {
-                host: service_host.clone(),
-                address,
-                port,
-            }));
+            for address in cluster_ips(spec) {
+                targets.push(Target { host: service_host.clone(), address, port });
+            }
         }
-        (!targets.is_empty()).then_some(Lookup::Targets(targets))
+        if targets.is_empty() { None } else { Some(Lookup::Targets(targets)) }
     }
 
     fn service_host(&self, namespace: &str, name: &str) -> String {
@@ -255,11 +268,16 @@ fn look_up_endpoints<'a>(
     let mut targets = Vec::new();
     let mut alias = None;
     for slice in slices {
-        let ports = slice.ports.iter().flatten().map(|port| (&port.name, &port.protocol, port.port));
-        let ports = filter.matching_ports(ports);
+        let all_ports = slice.ports.iter().flatten().map(|port| Port {
+            name: port.name.as_deref(),
+            protocol: port.protocol.as_deref(),
+            number: port.port,
+        });
+        let ports = filter.matching_ports(all_ports);
         if ports.is_empty() {
             continue;
         }
+
         for (endpoint, address) in ready_addresses(slice) {
             let hostname = endpoint_hostname(endpoint, address);
             if !filter.hostname.is_empty() && filter.hostname != hostname {
@@ -274,6 +292,7 @@ fn look_up_endpoints<'a>(
             targets.extend(ports.iter().map(|port| Target { host: host.clone(), address, port: *port }));
         }
     }
+
     if targets.is_empty() { alias } else { Some(Lookup::Targets(targets)) }
 }
 
@@ -296,8 +315,9 @@ fn endpoint_hostname(endpoint: &Endpoint, address: &str) -> String {
     if let Some(hostname) = endpoint.hostname.as_ref().filter(|hostname| !hostname.is_empty()) {
         return hostname.clone();
     }
+
     let mut dashed = address.to_ascii_lowercase().replace(['.', ':'], "-");
-    // As of `fd00::`; a hostname must not end with a dash.
+    // A hostname must not end with a dash, as that of `fd00::` would.
     if dashed.ends_with('-') {
         dashed.push('0');
     }

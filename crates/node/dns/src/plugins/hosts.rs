@@ -31,19 +31,16 @@ impl Hosts {
     pub fn parse(directive: &Directive<'_>, files: &BTreeMap<String, String>) -> Result<Self, PluginError> {
         let zones = directive.words.iter().skip(2).map(|zone| normalize(zone)).collect();
         let mut hosts = Self { zones, ttl_seconds: DEFAULT_TTL_SECONDS, ..Self::default() };
-        if let Some(path) =
-            directive.words.get(1).filter(|path| path.starts_with('/') && !EMPTY_FILES.contains(path))
+
+        if let Some(path) = directive.words.get(1)
+            && path.starts_with('/')
+            && !EMPTY_FILES.contains(path)
         {
             let text = path.strip_prefix(CONFIG_MAP_DIRECTORY).and_then(|key| files.get(key));
             let text = text.ok_or_else(|| PluginError::HostsFile((*path).to_owned()))?;
-            for (number, line) in (1..).zip(text.lines()) {
-                let words: Vec<&str> =
-                    line.split('#').next().unwrap_or_default().split_whitespace().collect();
-                if !words.is_empty() {
-                    hosts.add_entry(&words).ok_or(PluginError::HostsLine(number))?;
-                }
-            }
+            hosts.add_file(text)?;
         }
+
         let mut has_reverse = true;
         for option in &directive.body {
             let invalid = PluginError::HostsLine(option.line);
@@ -65,8 +62,24 @@ impl Hosts {
         Ok(hosts)
     }
 
+    fn add_file(&mut self, text: &str) -> Result<(), PluginError> {
+        for (number, line) in (1..).zip(text.lines()) {
+            let without_comment = line.split('#').next().unwrap_or_default();
+            let words: Vec<&str> = without_comment.split_whitespace().collect();
+            if !words.is_empty() {
+                self.add_entry(&words).ok_or(PluginError::HostsLine(number))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds `ADDRESS NAME...`. `None` if the entry is invalid.
     fn add_entry(&mut self, words: &[&str]) -> Option<()> {
-        let (address, names) = words.split_first().filter(|(_, names)| !names.is_empty())?;
+        let (address, names) = words.split_first()?;
+        if names.is_empty() {
+            return None;
+        }
+
         let address: IpAddr = address.parse().ok()?;
         for name in names.iter().map(|name| normalize(name)) {
             self.names.entry(address).or_default().push(Name::parse(&name)?);
@@ -75,10 +88,11 @@ impl Hosts {
         Some(())
     }
 
-    /// Whether no name gets past it.
+    /// Whether it responds for every name, so that no later plugin gets a query.
     pub fn takes_all_names(&self) -> bool {
-        (self.zones.is_empty() || self.zones.iter().any(String::is_empty))
-            && !self.fallthrough.iter().any(String::is_empty)
+        let covers_root = self.zones.is_empty() || self.zones.iter().any(String::is_empty);
+        let root_falls_through = self.fallthrough.iter().any(String::is_empty);
+        covers_root && !root_falls_through
     }
 
     /// The response to `query`, which asks for `name` after rewriting. `None` passes it on.
@@ -89,14 +103,18 @@ impl Hosts {
             let answers = names.iter().map(|name| record(RecordData::Ptr(name.clone()))).collect();
             return Some(Response { answers, ..Response::default() });
         }
+
         if !self.zones.is_empty() && !self.zones.iter().any(|zone| is_in_zone(name, zone)) {
             return None;
         }
         let Some(addresses) = self.addresses.get(name) else {
+            if self.fallthrough.iter().any(|zone| is_in_zone(name, zone)) {
+                return None;
+            }
             // CoreDNS has no SOA record for such a zone, and so gives SERVFAIL rather than NXDOMAIN.
-            let falls_through = self.fallthrough.iter().any(|zone| is_in_zone(name, zone));
-            return (!falls_through).then(|| Response::error(ResponseCode::ServerFailure));
+            return Some(Response::error(ResponseCode::ServerFailure));
         };
+
         let type_of = |address: &IpAddr| if address.is_ipv4() { record_type::A } else { record_type::AAAA };
         let wanted = addresses.iter().filter(|address| type_of(address) == query.record_type);
         let answers = wanted.map(|address| record(RecordData::Address(*address))).collect();

@@ -88,6 +88,7 @@ impl Plugins {
         if let Some(response) = self.hosts.iter().find_map(|hosts| hosts.respond(query, &name)) {
             return Outcome::Answer(response.encode(query, transport));
         }
+
         if name == original {
             return Outcome::Unchanged;
         }
@@ -103,13 +104,20 @@ impl Plugins {
 pub(crate) fn restore_name(query: &[u8], response: &[u8]) -> Option<Vec<u8>> {
     let original = Packet::parse(query).ok()?.questions.pop()?.qname;
     let mut response = Packet::parse(response).ok()?;
-    let text =
-        |name: &simple_dns::Name<'_>| Name::from_labels(name.as_bytes()).map(|name| name.to_lowercase());
-    let rewritten = text(&std::mem::replace(&mut response.questions.first_mut()?.qname, original.clone()));
-    for record in response.answers.iter_mut().filter(|record| text(&record.name) == rewritten) {
-        record.name = original.clone();
+    let question = response.questions.first_mut()?;
+    let rewritten = lowercase_name(&question.qname);
+
+    question.qname = original.clone();
+    for record in &mut response.answers {
+        if lowercase_name(&record.name) == rewritten {
+            record.name = original.clone();
+        }
     }
     response.build_bytes_vec_compressed().ok()
+}
+
+fn lowercase_name(name: &simple_dns::Name<'_>) -> Option<String> {
+    Name::from_labels(name.as_bytes()).map(|name| name.to_lowercase())
 }
 
 /// A name in lower case without the final dot. The root is empty.

@@ -35,6 +35,7 @@ impl Rewrite {
     pub fn parse(directive: &Directive<'_>) -> Result<Self, PluginError> {
         let body = directive.body.iter().flat_map(|line| &line.words);
         let words: Vec<&str> = directive.words.iter().skip(1).chain(body).copied().collect();
+
         let (continues, rule) = match words.as_slice() {
             ["continue", rule @ ..] => (true, rule),
             ["stop", rule @ ..] | rule => (false, rule),
@@ -43,6 +44,7 @@ impl Rewrite {
         let rule = match rule {
             [rule @ .., "answer", "auto"] | [rule @ .., "answer", "name", _, _] | rule => rule,
         };
+
         let (kind, from, to) = match rule {
             ["name", from, to] | ["name", "exact", from, to] => (Match::Exact, from, to),
             ["name", "prefix", from, to] => (Match::Prefix, from, to),
@@ -53,10 +55,11 @@ impl Rewrite {
             }
             _ => return Err(PluginError::Invalid(USAGE)),
         };
-        let with_dot = |name: &str| format!("{}.", normalize(name.trim_matches('"')));
         if to.len() > MAX_NAME_BYTES {
             return Err(PluginError::Invalid("rewrite: the new name is longer than 255 bytes"));
         }
+
+        let with_dot = |name: &str| format!("{}.", normalize(name.trim_matches('"')));
         Ok(Self { kind, from: with_dot(from), to: with_dot(to), continues })
     }
 
@@ -67,21 +70,25 @@ impl Rewrite {
             Match::Prefix => name.strip_prefix(from.as_str()).map(|rest| format!("{to}{rest}")),
             Match::Suffix => name.strip_suffix(from.as_str()).map(|rest| format!("{rest}{to}")),
             Match::Substring => name.contains(from.as_str()).then(|| name.replace(from.as_str(), to)),
-            Match::Regex(pattern) => {
-                let mut captures = pattern.create_captures();
-                pattern.captures(&mut pattern.create_cache(), name, &mut captures);
-                captures.get_match()?;
-                let mut rewritten = to.clone();
-                for (number, span) in captures.iter().enumerate() {
-                    let group = span.and_then(|span| name.get(span.range())).unwrap_or_default();
-                    if rewritten.len() <= MAX_NAME_BYTES {
-                        rewritten = rewritten.replace(&format!("{{{number}}}"), group);
-                    }
-                }
-                Some(rewritten)
-            }
+            Match::Regex(pattern) => expand_captures(pattern, name, to),
         }
     }
+}
+
+/// Replaces each `{N}` in `template` with that group of the match. `None` if `name` does not match.
+fn expand_captures(pattern: &PikeVM, name: &str, template: &str) -> Option<String> {
+    let mut captures = pattern.create_captures();
+    pattern.captures(&mut pattern.create_cache(), name, &mut captures);
+    captures.get_match()?;
+
+    let mut rewritten = template.to_owned();
+    for (number, span) in captures.iter().enumerate() {
+        let group = span.and_then(|span| name.get(span.range())).unwrap_or_default();
+        if rewritten.len() <= MAX_NAME_BYTES {
+            rewritten = rewritten.replace(&format!("{{{number}}}"), group);
+        }
+    }
+    Some(rewritten)
 }
 
 fn compile(pattern: &str) -> Result<PikeVM, PluginError> {

@@ -8,6 +8,12 @@ use super::{ServiceObjects, Zone, cluster_ips, endpoint_hostname, ready_addresse
 /// The names of each ready endpoint's address or cluster IP.
 pub(super) type Index = BTreeMap<IpAddr, Vec<String>>;
 
+struct NamedService<'a> {
+    namespace: &'a str,
+    name: &'a str,
+    objects: &'a ServiceObjects,
+}
+
 impl Zone {
     /// The address that a name below `in-addr.arpa` or `ip6.arpa` stands for.
     pub fn reversed_address(name: &str) -> Option<IpAddr> {
@@ -15,6 +21,7 @@ impl Zone {
             let reversed: Ipv4Addr = octets.parse().ok()?;
             return Some(Ipv4Addr::from_bits(reversed.to_bits().swap_bytes()).into());
         }
+
         let digits: Vec<&str> = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
         let is_digit = |digit: &&str| digit.len() == 1 && digit.bytes().all(|byte| byte.is_ascii_hexdigit());
         if digits.len() != 32 || !digits.iter().all(is_digit) {
@@ -31,33 +38,34 @@ impl Zone {
 
     /// The Service that has a cluster IP, or else the name of the address under every Service that it is an endpoint of.
     pub fn hosts_with_address(&self, address: IpAddr) -> &[String] {
-        self.reverse_index.get_or_init(|| self.build_reverse_index()).get(&address).map_or(&[], Vec::as_slice)
+        let index = self.reverse_index.get_or_init(|| self.build_reverse_index());
+        index.get(&address).map_or(&[], Vec::as_slice)
     }
 
     pub(super) fn service_with_address(&self, address: IpAddr) -> Option<String> {
-        let mut all = self.all_services();
-        let (namespace, name, _) =
-            all.find(|(.., objects)| objects.cluster_ips().any(|own| own == address))?;
-        Some(self.service_host(namespace, name))
+        let service =
+            self.all_services().find(|service| service.objects.cluster_ips().any(|own| own == address))?;
+        Some(self.service_host(service.namespace, service.name))
     }
 
-    fn all_services(&self) -> impl Iterator<Item = (&String, &String, &ServiceObjects)> {
-        let namespaces = self.services.iter();
-        namespaces
-            .flat_map(|(namespace, all)| all.iter().map(move |(name, objects)| (namespace, name, objects)))
+    fn all_services(&self) -> impl Iterator<Item = NamedService<'_>> {
+        self.services.iter().flat_map(|(namespace, services)| {
+            services.iter().map(move |(name, objects)| NamedService { namespace, name, objects })
+        })
     }
 
     fn build_reverse_index(&self) -> Index {
         let mut index = Index::new();
         // Resolvers take the first name. Kerberos, Hadoop and the like need that to be the pod's own hostname.
         for wants_hostname in [true, false] {
-            for (namespace, name, objects) in self.all_services() {
+            for NamedService { namespace, name, objects } in self.all_services() {
                 let service_host = self.service_host(namespace, name);
                 for (endpoint, text) in objects.slices.iter().flat_map(|slice| ready_addresses(slice)) {
                     if endpoint.hostname.is_some() != wants_hostname {
                         continue;
                     }
                     let Ok(address) = text.parse() else { continue };
+
                     let host = format!("{}.{service_host}", endpoint_hostname(endpoint, text));
                     let hosts = index.entry(address).or_default();
                     if !hosts.contains(&host) {
@@ -66,7 +74,8 @@ impl Zone {
                 }
             }
         }
-        for (namespace, name, objects) in self.all_services() {
+
+        for NamedService { namespace, name, objects } in self.all_services() {
             for address in objects.cluster_ips() {
                 index.insert(address, vec![self.service_host(namespace, name)]);
             }

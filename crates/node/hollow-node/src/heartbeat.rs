@@ -26,29 +26,30 @@ impl NodeHeartbeat {
     pub fn start(context: Context, script: NodeScript) {
         let tasks = context.tasks.clone();
         let shutdown = context.shutdown.clone();
-        let presence = Self { context, script };
+        let heartbeat = Self { context, script };
         tasks.spawn_boxed(async move {
-            shutdown.run_until_cancelled(presence.beat()).await;
+            shutdown.run_until_cancelled(heartbeat.run()).await;
         });
     }
 
     /// Registers, then renews the Lease and the node's status forever.
-    async fn beat(&self) {
+    async fn run(&self) {
         // A kubelet watches its Node, and reads it only when there is something to report.
         let Context { tasks, shutdown, client, .. } = &self.context;
         let selection = Selection::from(selector::named(&self.script.name));
         let nodes = Informer::<Node>::start(tasks, shutdown.clone(), Api::all(client.clone()), selection);
         let key = ObjectKey::new("", &self.script.name);
+
         let mut is_connected = false;
         loop {
             let heartbeat = async {
                 let Some(node) = nodes.get(&key) else {
                     self.register().await?;
-                    return self.renew().await;
+                    return self.renew_lease().await;
                 };
 
                 // A kubelet's Lease does not wait for its requests about the Node.
-                self.renew().await?;
+                self.renew_lease().await?;
                 // After a failure the cache may be behind.
                 if is_connected && is_reported_ready(&node) {
                     self.acknowledge_removals(&node).await
@@ -56,6 +57,7 @@ impl NodeHeartbeat {
                     self.register().await
                 }
             };
+
             let outcome = heartbeat.await;
             is_connected = outcome.is_ok();
             if let Err(error) = outcome {
@@ -79,6 +81,7 @@ impl NodeHeartbeat {
                 nodes.create(&PostParams::default(), &from_json(node)).await?;
             }
         }
+
         let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::Time(self.context.clock.now());
         let status = json!({"status": {
             "capacity": self.script.capacity, "allocatable": self.script.capacity,
@@ -104,6 +107,7 @@ impl NodeHeartbeat {
         if done.is_empty() {
             return Ok(());
         }
+
         let nodes: Api<Node> = Api::all(self.context.client.clone());
         let patch = Patch::Merge(json!({"metadata": {"annotations": done}}));
         nodes.patch(&self.script.name, &PatchParams::default(), &patch).await.map(drop)
@@ -116,11 +120,12 @@ impl NodeHeartbeat {
         labels
     }
 
-    async fn renew(&self) -> kube::Result<()> {
+    async fn renew_lease(&self) -> kube::Result<()> {
         let leases: Api<Lease> = Api::namespaced(self.context.client.clone(), "kube-node-lease");
         let now = k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime(self.context.clock.now());
         let spec = json!({"holderIdentity": self.script.name, "leaseDurationSeconds": 40, "renewTime": now});
         let patch = Patch::Merge(json!({"spec": &spec}));
+
         match leases.patch(&self.script.name, &PatchParams::default(), &patch).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
                 let lease = json!({"metadata": {"name": self.script.name}, "spec": spec});

@@ -1,6 +1,6 @@
 //! A hollow node's kubelet: moves its pods through their phases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of pod addresses per node.
 const POD_ADDRESSES_PER_NODE: u16 = 1024;
 
+const SIGTERM_EXIT_CODE: i32 = 143;
+
 /// How long a pod takes from being bound to being ready. `None` leaves its status as it is.
 pub type StartTimes = Arc<dyn Fn(&PartialPod) -> Option<Duration> + Send + Sync>;
 
@@ -44,10 +46,11 @@ pub struct HollowNode {
 /// The pod state that a scenario can change.
 #[derive(Debug, Default)]
 struct PodFaults {
-    unready: BTreeMap<ObjectKey, ()>,
+    unready: BTreeSet<ObjectKey>,
     /// How often a pod's container was made to crash.
     crashes: BTreeMap<ObjectKey, i32>,
-    addresses: u16,
+    /// The offset of the last assigned pod address in the node's range.
+    last_address: u16,
 }
 
 #[derive(Clone)]
@@ -87,6 +90,7 @@ impl HollowNode {
         let alive = context.shutdown.child_token();
         context.shutdown = alive.clone();
         let faults: Arc<Mutex<PodFaults>> = Arc::default();
+
         let selection = Selection::from(selector::on_node(&script.name));
         let api = Api::all(context.client.clone());
         let pods = Informer::start_packed(&context.tasks, alive.clone(), api, selection);
@@ -95,6 +99,7 @@ impl HollowNode {
         pods.on_change(move |change: api_client::informer::Change<'_, PartialPod>| {
             keys.add(ObjectKey::of(&**change.latest()));
         });
+
         let kubelet = Kubelet {
             context: context.clone(),
             script: script.clone(),
@@ -123,7 +128,7 @@ impl HollowNode {
         if ready {
             faults.unready.remove(pod);
         } else {
-            faults.unready.insert(pod.clone(), ());
+            faults.unready.insert(pod.clone());
         }
         self.queue.add(pod.clone());
     }
@@ -152,19 +157,10 @@ impl Kubelet {
 
     async fn step(&self, key: &ObjectKey) -> Outcome {
         let Some(pod) = self.pods.get(key) else { return Ok(Next::Done) };
-        let uid = pod.metadata.uid.clone().unwrap_or_default();
         let now = tokio::time::Instant::now();
-        let seen = {
-            let mut all = self.seen.lock();
-            let seen = all.entry(uid.clone()).or_default();
-            seen.bound.get_or_insert(now);
-            if pod.metadata.deletion_timestamp.is_some() {
-                seen.deleted.get_or_insert(now);
-            }
-            *seen
-        };
+        let seen = self.observe_pod(&pod, now);
         if let Some(deleted) = seen.deleted {
-            return self.stop(key, &pod, deleted + self.script.stop).await;
+            return self.terminate(key, &pod, deleted + self.script.stop).await;
         }
 
         let start_time = match &self.start_times {
@@ -176,17 +172,30 @@ impl Kubelet {
         if now < ready_at {
             return Ok(Next::After(ready_at - now));
         }
-        let Some(end) = ScriptedExit::of(&pod) else { return self.report(key, &pod).await };
-        let ends_at = ready_at + end.after;
-        if now < ends_at {
-            self.report(key, &pod).await?;
-            return Ok(Next::After(ends_at - now));
+
+        let Some(exit) = ScriptedExit::of(&pod) else { return self.report_running(key, &pod).await };
+        let exits_at = ready_at + exit.after;
+        if now < exits_at {
+            self.report_running(key, &pod).await?;
+            return Ok(Next::After(exits_at - now));
         }
-        self.end(key, &pod, end.code).await
+        self.report_exited(key, &pod, exit.code).await
+    }
+
+    fn observe_pod(&self, pod: &PartialPod, now: tokio::time::Instant) -> PodTimes {
+        let uid = pod.metadata.uid.clone().unwrap_or_default();
+        let mut seen = self.seen.lock();
+        let times = seen.entry(uid).or_default();
+
+        times.bound.get_or_insert(now);
+        if pod.metadata.deletion_timestamp.is_some() {
+            times.deleted.get_or_insert(now);
+        }
+        *times
     }
 
     /// Reports that all containers exited with this code and are not restarted.
-    async fn end(&self, key: &ObjectKey, pod: &PartialPod, code: i32) -> Outcome {
+    async fn report_exited(&self, key: &ObjectKey, pod: &PartialPod, code: i32) -> Outcome {
         if pod_rules::status::is_terminal(pod) {
             return Ok(Next::Done);
         }
@@ -203,14 +212,16 @@ impl Kubelet {
         }
     }
 
-    async fn stop(&self, key: &ObjectKey, pod: &PartialPod, at: tokio::time::Instant) -> Outcome {
+    async fn terminate(&self, key: &ObjectKey, pod: &PartialPod, at: tokio::time::Instant) -> Outcome {
         let now = tokio::time::Instant::now();
         if now < at {
             return Ok(Next::After(at - now));
         }
+
         if pod.spec.as_ref().and_then(|spec| spec.restart_policy.as_deref()) != Some("Always") {
-            self.end(key, pod, 143).await?;
+            self.report_exited(key, pod, SIGTERM_EXIT_CODE).await?;
         }
+
         let pods: Api<PartialPod> = Api::namespaced(self.context.client.clone(), &key.namespace);
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
         let parameters = DeleteParams::default().grace_period(0).preconditions(preconditions);
@@ -221,11 +232,11 @@ impl Kubelet {
         }
     }
 
-    async fn report(&self, key: &ObjectKey, pod: &PartialPod) -> Outcome {
+    async fn report_running(&self, key: &ObjectKey, pod: &PartialPod) -> Outcome {
         let running = {
             let faults = self.faults.lock();
             Running {
-                is_ready: !faults.unready.contains_key(key),
+                is_ready: !faults.unready.contains(key),
                 restarts: faults.crashes.get(key).copied().unwrap_or(0),
             }
         };
@@ -254,8 +265,8 @@ impl Kubelet {
 
         let mut address = String::new();
         for _ in 0..POD_ADDRESSES_PER_NODE {
-            faults.addresses = faults.addresses % (POD_ADDRESSES_PER_NODE - 1) + 1;
-            address = Ipv4Addr::from(first + u32::from(faults.addresses)).to_string();
+            faults.last_address = faults.last_address % (POD_ADDRESSES_PER_NODE - 1) + 1;
+            address = Ipv4Addr::from(first + u32::from(faults.last_address)).to_string();
             if self.by_address.count(&address) == 0 {
                 break;
             }
@@ -279,12 +290,13 @@ struct ScriptedExit {
 impl ScriptedExit {
     fn of(pod: &PartialPod) -> Option<ScriptedExit> {
         let annotation = |key: &str| pod.metadata.annotations.as_ref()?.get(key).map(String::as_str);
-        let after = duration::parse_nanoseconds(annotation("simulation/ends-after")?)?;
-        let after = Duration::from_nanos(u64::try_from(after).ok()?);
+        let nanoseconds = duration::parse_nanoseconds(annotation("simulation/ends-after")?)?;
+        let after = Duration::from_nanos(u64::try_from(nanoseconds).ok()?);
+
         let code = annotation("simulation/exit").and_then(|code| code.parse().ok()).unwrap_or(0);
         let index = annotation("batch.kubernetes.io/job-completion-index").unwrap_or_default();
-        let fails = annotation("simulation/fails");
-        let fails = fails.is_none_or(|indexes| indexes.split(',').any(|failing| failing == index));
+        let failing_indexes = annotation("simulation/fails");
+        let fails = failing_indexes.is_none_or(|indexes| indexes.split(',').any(|failing| failing == index));
         Some(ScriptedExit { after, code: if fails { code } else { 0 } })
     }
 }

@@ -60,6 +60,7 @@ impl Watcher {
                     FROM_THE_START.to_owned()
                 });
             }
+
             if let Err(error) = outcome {
                 tracing::debug!(path = self.path, %error, "failed to watch; retrying");
                 self.traffic.failures.fetch_add(1, Ordering::Relaxed);
@@ -74,6 +75,7 @@ impl Watcher {
         let query = format!("labelSelector={labels}&resourceVersion={version}&timeoutSeconds={seconds}");
         let request = http::Request::get(format!("{path}?watch=true&allowWatchBookmarks=true&{query}"));
         let request = request.body(Vec::new()).map_err(kube::Error::HttpError)?;
+
         let mut body = Box::pin(self.context.client.request_stream(request).await?);
         loop {
             let chunk = body.fill_buf().await.map_err(kube::Error::ReadEvents)?;
@@ -81,6 +83,7 @@ impl Watcher {
             if length == 0 {
                 return Ok(());
             }
+
             events.push(chunk);
             self.traffic.bytes.fetch_add(length as u64, Ordering::Relaxed);
             body.consume_unpin(length);
@@ -96,7 +99,7 @@ struct LastLine {
 }
 
 impl LastLine {
-    /// Only so much of a line is kept. It has room for an object's metadata up to its resourceVersion.
+    /// How much of a line is kept: enough for an object's metadata up to its resourceVersion.
     const MAX_BYTES: usize = 1024;
 
     fn push(&mut self, chunk: &[u8]) {

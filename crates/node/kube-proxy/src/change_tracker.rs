@@ -147,9 +147,10 @@ impl ChangeTracker {
             let name = change.latest().metadata.name.clone().unwrap_or_default();
             let mut known = this.known.lock();
             match change.new.and_then(|new| new.spec.as_ref()?.cidrs.as_ref()) {
-                Some(cidrs) => known
-                    .service_cidrs
-                    .insert(name, cidrs.iter().filter_map(|cidr| parse_cidr(cidr)).collect()),
+                Some(cidrs) => {
+                    let networks = cidrs.iter().filter_map(|cidr| parse_cidr(cidr)).collect();
+                    known.service_cidrs.insert(name, networks)
+                }
                 None => known.service_cidrs.remove(&name),
             };
             this.changed.notify_one();
@@ -206,11 +207,13 @@ impl ChangeTracker {
         let metadata = &change.latest().metadata;
         let (Some(namespace), Some(name)) = (&metadata.namespace, &metadata.name) else { return };
         let name = (namespace.clone(), name.clone());
+
         let mut known = self.known.lock();
         if is_of_api_server(metadata) {
             let cluster_ip = change.latest().spec.as_ref().and_then(|spec| spec.cluster_ip.as_ref());
             known.protected_mut().api_cluster_ip = cluster_ip.and_then(|text| text.parse().ok());
         }
+
         match change.new {
             Some(service) => known.services.insert(name.clone(), service.clone()),
             None => known.services.remove(&name),
@@ -222,19 +225,22 @@ impl ChangeTracker {
     fn on_slice_change(&self, change: &Change<'_, EndpointSlice>) {
         ENDPOINT_CHANGES.with([]).inc();
         let mut known = self.known.lock();
-        if let Some(new) = change.new.filter(|_| known.triggers.len() < MAX_TRIGGERS) {
+        if let Some(new) = change.new
+            && known.triggers.len() < MAX_TRIGGERS
+        {
             known.triggers.extend(metrics::trigger(change.old.map(|old| &**old), new));
         }
         if is_of_api_server(&change.latest().metadata) {
             known.protected_mut().add_api_servers(change.latest());
         }
+
+        // The slice's label may have changed, so the old and the new version can belong to different Services.
         if let Some((service, name)) = change.old.and_then(|slice| service_and_slice_name(slice)) {
-            let empty = known.slices.get_mut(&service).is_some_and(|slices| {
+            if let Some(slices) = known.slices.get_mut(&service) {
                 slices.remove(&name);
-                slices.is_empty()
-            });
-            if empty {
-                known.slices.remove(&service);
+                if slices.is_empty() {
+                    known.slices.remove(&service);
+                }
             }
             known.changed.insert(service);
         }

@@ -16,12 +16,12 @@ pub async fn remove_other_modes(mode: ProxyMode) -> Result<(), ApplyError> {
     if mode != ProxyMode::Ipvs && host::ipvs::clear().await? {
         tracing::info!("removed virtual services left by ipvs mode");
     }
+
     if mode == ProxyMode::Iptables {
         // Adding it first makes the deletion succeed if it is absent.
         let script = format!("add table ip {TABLE}\ndelete table ip {TABLE}\n");
         NftProgram::new(TaskTracker::new()).apply(&script).await?;
-    }
-    if mode != ProxyMode::Iptables {
+    } else {
         remove_chains().await?;
     }
     Ok(())
@@ -57,6 +57,7 @@ async fn remove_chains() -> Result<(), ApplyError> {
         }
         saved => saved?,
     };
+
     if let Some(script) = iptables::removal_script(&saved, is_own_chain) {
         iptables::restore(&script, |_| {}).await?;
         tracing::info!("removed chains left by iptables mode");

@@ -28,11 +28,16 @@ pub fn stale_after_changes(changes: &Changes) -> BTreeSet<StaleFlow> {
     for (_, change) in changes.iter().filter(|(name, _)| name.protocol == Protocol::Udp) {
         let old = change.old.as_ref().unwrap_or(&none);
         let new = change.new.as_ref().unwrap_or(&none);
+
         for frontend in old.frontends.keys() {
-            let now = reachable_backends(new, frontend);
-            let lost = reachable_backends(old, frontend).into_iter().filter(|backend| !now.contains(backend));
-            stale.extend(lost.map(|backend| StaleFlow { frontend: *frontend, backend: Some(backend) }));
+            let still_reachable = reachable_backends(new, frontend);
+            for backend in reachable_backends(old, frontend) {
+                if !still_reachable.contains(&backend) {
+                    stale.insert(StaleFlow { frontend: *frontend, backend: Some(backend) });
+                }
+            }
         }
+
         for frontend in new.frontends.keys() {
             let had_backends = old.frontends.contains_key(frontend) && !old.cluster.is_empty();
             if !had_backends && !new.cluster.is_empty() {
@@ -71,9 +76,10 @@ impl From<&kernel::Flow> for Flow {
 
 impl StaleFlow {
     fn matches(&self, flow: Flow) -> bool {
+        let (_, destination_port) = flow.to;
         let is_to_frontend = match self.frontend {
             Frontend::Address(address, _, port) => flow.to == (address, port),
-            Frontend::NodePort(_, port) => flow.to.1 == port,
+            Frontend::NodePort(_, port) => destination_port == port,
         };
         is_to_frontend && self.backend.is_none_or(|backend| backend == flow.reply_source)
     }
@@ -87,6 +93,7 @@ pub fn stale_at_startup(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
             allowed.entry(*frontend).or_default().extend(reachable_backends(port, frontend));
         }
     }
+
     let mut stale = BTreeSet::new();
     for Flow { to: (address, port), reply_source } in flows {
         let frontends =

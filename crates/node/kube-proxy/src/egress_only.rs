@@ -23,6 +23,7 @@ pub async fn run_without_services(
     if let Err(error) = crate::listener_guard::remove_table(&*nft).await {
         tracing::warn!(%error, "failed to remove the rules for Skiff's listeners");
     }
+
     let mut tables: Vec<_> =
         families.iter().map(|one| Nftables::with_translator(nft.clone(), Translator::None, one)).collect();
     let mut monitor = tables[0].monitor().map_err(Error::Monitor)?;
@@ -36,6 +37,7 @@ pub async fn run_without_services(
                 failed = true;
             }
         }
+
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
             touched = monitor.recv() => touched.ok_or(Error::MonitorEnded)?,

@@ -54,6 +54,7 @@ impl Server {
                 (check.port, HealthStatus { service: service.clone(), endpoints: check.endpoints })
             })
             .collect_btree();
+
         self.ports.retain(|number, port| {
             let keep = wanted.contains_key(number);
             if !keep {
@@ -61,19 +62,21 @@ impl Server {
             }
             keep
         });
+
         for (number, status) in wanted {
             if let Some(port) = self.ports.get(&number) {
                 port.status.send_replace(status);
                 continue;
             }
-            let (status, statuses) = watch::channel(status);
+
+            let (sender, latest) = watch::channel(status);
             let stop = self.shutdown.child_token();
             let listener = http::bind_for_service(SocketAddr::from((self.address, number)));
             let proxy = self.proxy.clone();
             http::serve(listener, &self.tasks, &stop, move |_| {
-                response(&statuses.borrow(), proxy.is_healthy())
+                response(&latest.borrow(), proxy.is_healthy())
             });
-            self.ports.insert(number, Port { status, stop });
+            self.ports.insert(number, Port { status: sender, stop });
         }
     }
 }

@@ -54,17 +54,17 @@ impl Iptables {
     fn record_changes(&mut self, changes: &Changes) -> Edit {
         let mut edit = Edit::default();
         for (name, change) in changes {
-            let new = change
-                .new
-                .as_ref()
-                .map(|plan| build_port_chains(name, plan, &self.ranges))
-                .unwrap_or_default();
+            let new = match &change.new {
+                Some(plan) => build_port_chains(name, plan, &self.ranges),
+                None => PortChains::default(),
+            };
             let old = match change.new {
                 Some(_) => self.parts.insert(name.clone(), new.clone()),
                 None => self.parts.remove(name),
             };
             edit.add_port_change(&old.unwrap_or_default(), &new);
         }
+
         for shared in std::mem::take(&mut edit.shared) {
             let (chain, rules) = self.shared_chain(shared);
             edit.written.insert(chain, rules);
@@ -103,6 +103,7 @@ impl Iptables {
         let mut saved = parse_saved_rules(&listing);
         saved.may_be_outdated = !self.is_written;
         self.restore(&repair_script(&saved, &self.desired_chains())).await?;
+
         self.in_sync = true;
         self.is_written = true;
         Ok(())
@@ -130,6 +131,7 @@ impl Proxier for Iptables {
         if saved.chains.keys().any(|(_, name)| is_own_chain(name)) {
             return Ok(());
         }
+
         let without_services = Self::new(self.nft.clone(), self.ranges.clone());
         self.restore(&repair_script(&saved, &without_services.desired_chains())).await
     }
@@ -141,6 +143,7 @@ impl Proxier for Iptables {
             edit.written.extend(layout::health_checks(&health_check_ports));
             self.health_check_ports = health_check_ports;
         }
+
         let script = edit.script();
         if std::mem::take(&mut self.in_sync) {
             match self.restore(&script).await {
@@ -153,6 +156,7 @@ impl Proxier for Iptables {
                 }
             }
         }
+
         self.is_written &= script.is_empty();
         self.full_sync().await
     }
@@ -171,45 +175,53 @@ impl Edit {
         for (name, rules) in new.own.iter().filter(|(name, rules)| old.own.get(*name) != Some(rules)) {
             self.written.insert((Table::Nat, name.clone()), rules.clone());
         }
+
         let stale = old.own.keys().filter(|name| !new.own.contains_key(*name));
         self.deleted.extend(stale.map(|name| (Table::Nat, name.clone())));
-        self.shared.extend(
-            SharedChain::ALL.into_iter().filter(|shared| old.shared.get(shared) != new.shared.get(shared)),
-        );
+
+        for shared in SharedChain::ALL {
+            if old.shared.get(&shared) != new.shared.get(&shared) {
+                self.shared.insert(shared);
+            }
+        }
     }
 
-    /// Declaring a chain creates or flushes it. Declarations come first, since rules refer to chains.
+    /// The input for `iptables-restore`.
     fn script(&self) -> String {
         let mut script = String::new();
         for table in [Table::Filter, Table::Nat] {
-            let written = || self.written.iter().filter(|((of, _), _)| *of == table);
-            let deleted = || self.deleted.iter().filter(|(of, _)| *of == table);
-            let jumps: Vec<&String> =
-                self.jumps.iter().filter(|(of, _)| *of == table).map(|(_, rule)| rule).collect();
-            if written().next().is_none() && deleted().next().is_none() && jumps.is_empty() {
-                continue;
-            }
-            let mut line = |text: std::fmt::Arguments<'_>| {
-                writeln!(script, "{text}").expect("a String takes every write");
-            };
-            line(format_args!("*{}", table.name()));
-            for name in written().map(|((_, name), _)| name).chain(deleted().map(|(_, name)| name)) {
-                line(format_args!(":{name} - [0:0]"));
-            }
-            for ((_, name), rules) in written() {
-                for rule in rules {
-                    line(format_args!("-A {name} {rule}"));
-                }
-            }
-            for jump in jumps {
-                line(format_args!("-I {jump}"));
-            }
-            for (_, name) in deleted() {
-                line(format_args!("-X {name}"));
-            }
-            line(format_args!("COMMIT"));
+            self.write_table(table, &mut script).expect("a String takes every write");
         }
         script
+    }
+
+    fn write_table(&self, table: Table, script: &mut String) -> std::fmt::Result {
+        let written = || self.written.iter().filter(|((of, _), _)| *of == table);
+        let deleted = || self.deleted.iter().filter(|(of, _)| *of == table);
+        let jumps = || self.jumps.iter().filter(|(of, _)| *of == table);
+        if written().next().is_none() && deleted().next().is_none() && jumps().next().is_none() {
+            return Ok(());
+        }
+
+        // Declaring a chain creates or flushes it. Declarations come first, since rules refer to chains.
+        writeln!(script, "*{}", table.name())?;
+        for (_, name) in written().map(|(chain, _)| chain).chain(deleted()) {
+            writeln!(script, ":{name} - [0:0]")?;
+        }
+
+        for ((_, name), rules) in written() {
+            for rule in rules {
+                writeln!(script, "-A {name} {rule}")?;
+            }
+        }
+        for (_, jump) in jumps() {
+            writeln!(script, "-I {jump}")?;
+        }
+
+        for (_, name) in deleted() {
+            writeln!(script, "-X {name}")?;
+        }
+        writeln!(script, "COMMIT")
     }
 }
 
@@ -217,9 +229,16 @@ impl Edit {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct SavedRules {
     chains: BTreeMap<(Table, String), usize>,
-    jumps: BTreeSet<(Table, String, String)>,
+    jumps: BTreeSet<SavedJump>,
     /// The rules are those of an earlier run, version or plan.
     may_be_outdated: bool,
+}
+
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct SavedJump {
+    table: Table,
+    chain: String,
+    target: String,
 }
 
 fn parse_saved_rules(listing: &str) -> SavedRules {
@@ -230,6 +249,7 @@ fn parse_saved_rules(listing: &str) -> SavedRules {
             table = [Table::Filter, Table::Nat].into_iter().find(|table| table.name() == name);
         }
         let Some(table) = table else { continue };
+
         if let Some(chain) = line.strip_prefix(':') {
             let name = chain.split_whitespace().next().unwrap_or_default();
             saved.chains.entry((table, name.to_owned())).or_default();
@@ -237,7 +257,11 @@ fn parse_saved_rules(listing: &str) -> SavedRules {
             let name = rule.split_whitespace().next().unwrap_or_default();
             *saved.chains.entry((table, name.to_owned())).or_default() += 1;
             if let Some((_, target)) = rule.rsplit_once(" -j ") {
-                saved.jumps.insert((table, name.to_owned(), target.trim().to_owned()));
+                saved.jumps.insert(SavedJump {
+                    table,
+                    chain: name.to_owned(),
+                    target: target.trim().to_owned(),
+                });
             }
         }
     }
@@ -249,16 +273,18 @@ fn parse_saved_rules(listing: &str) -> SavedRules {
 fn repair_script(saved: &SavedRules, wanted: &Chains) -> String {
     let mut edit = Edit::default();
     for Jump { table, chain, target, matches } in jumps() {
-        if !saved.jumps.contains(&(table, chain.to_owned(), target.to_owned())) {
+        if !saved.jumps.contains(&SavedJump { table, chain: chain.to_owned(), target: target.to_owned() }) {
             edit.jumps.push((table, format!("{chain} {matches} -j {target}")));
         }
     }
+
     let stale = saved
         .chains
         .keys()
         .filter(|(_, name)| is_own_chain(name))
         .filter(|chain| !wanted.contains_key(*chain));
     edit.deleted = stale.cloned().collect_btree();
+
     let counts_match = wanted.iter().all(|(chain, rules)| saved.chains.get(chain) == Some(&rules.len()));
     if saved.may_be_outdated || !counts_match || !edit.deleted.is_empty() {
         edit.written = wanted.clone();

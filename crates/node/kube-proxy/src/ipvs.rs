@@ -12,7 +12,7 @@ mod fake;
 mod tests;
 
 use std::collections::BTreeSet;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 
 use crate::nftables::Nftables;
-use crate::plan::{Changes, Frontend, Network, Plan, PortChange, Ranges};
+use crate::plan::{Changes, Frontend, Network, Plan, PortChange, PortPlan, Protocol, Ranges};
 use crate::proxier::{ApplyError, Proxier};
 use crate::rules::Translator;
 use table::Table;
@@ -90,8 +90,6 @@ impl Ipvs {
         let filter =
             Nftables::with_translator(nft.clone(), Translator::VirtualServer(BTreeSet::new()), &ranges);
         let table = Table::new(settings.scheduler.clone());
-        let services = Services::new();
-        let addresses = Addresses::default();
         Self {
             kernel,
             nft,
@@ -100,8 +98,8 @@ impl Ipvs {
             settings,
             filter,
             table,
-            services,
-            addresses,
+            services: Services::new(),
+            addresses: Addresses::default(),
             in_sync: false,
             last_read: None,
         }
@@ -117,6 +115,7 @@ impl Ipvs {
         let mut services = self.kernel.services().await?;
         services.retain(|service, _| self.is_managed(service));
         self.services = services;
+
         let addresses = self.kernel.addresses().await?;
         let addresses_changed = addresses.own != self.addresses.own;
         self.addresses = addresses;
@@ -129,38 +128,25 @@ impl Ipvs {
         &mut self,
         frontends: &BTreeSet<Frontend>,
     ) -> Result<PendingRemovals, ApplyError> {
-        let networks = self.ranges.node_port_networks();
-        let serves_node_ports = |address: &Ipv4Addr| {
-            networks
-                .as_ref()
-                .is_none_or(|all| all.iter().any(|network| network.contains(&std::net::IpAddr::V4(*address))))
-        };
-        let own: &BTreeSet<Ipv4Addr> =
-            &self.addresses.own.iter().copied().filter(serves_node_ports).collect_btree();
-        let services = table::virtual_services(frontends, own);
-        // Whether a destination is removed or drained depends on its connections, and the cached counts are old.
-        let losing = services.iter().filter(|service| {
-            let held = self.services.get(*service);
-            held.is_some_and(|held| table::loses_destination(held, self.table.wanted(service, own)))
-        });
-        let losing: Vec<_> = losing.copied().collect();
-        if !losing.is_empty() {
-            for (service, destinations) in self.kernel.destinations(losing).await? {
-                if let Some(held) = self.services.get_mut(&service) {
-                    held.destinations = destinations;
-                }
-            }
-        }
+        let own = self.node_port_addresses();
+        let services = table::virtual_services(frontends, &own);
+        self.refresh_connection_counts(&services, &own).await?;
+
         let mut additions = Vec::new();
         let mut removals = PendingRemovals::default();
         for service in services.into_iter().filter(|service| self.is_managed(service)) {
-            let want = self.table.wanted(&service, own);
-            let changes = table::difference(service, self.services.get(&service), want);
-            if want.is_some() { additions.extend(changes) } else { removals.services.extend(changes) }
+            let wanted = self.table.wanted(&service, &own);
+            let changes = table::difference(service, self.services.get(&service), wanted);
+            if wanted.is_some() {
+                additions.extend(changes);
+            } else {
+                removals.services.extend(changes);
+            }
         }
         self.apply_changes(additions).await?;
+
         let mut addresses = Vec::new();
-        for address in frontends.iter().filter_map(address) {
+        for address in frontends.iter().filter_map(frontend_address) {
             match (self.table.has_address(address), self.addresses.held.contains(&address)) {
                 (true, false) if !self.addresses.own.contains(&address) => addresses.push(address),
                 (false, true) => removals.addresses.push(address),
@@ -174,12 +160,47 @@ impl Ipvs {
         Ok(removals)
     }
 
+    /// The node's own addresses that serve node ports.
+    fn node_port_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        let Some(networks) = self.ranges.node_port_networks() else { return self.addresses.own.clone() };
+        let is_allowed =
+            |address: &Ipv4Addr| networks.iter().any(|network| network.contains(&IpAddr::V4(*address)));
+        self.addresses.own.iter().copied().filter(is_allowed).collect_btree()
+    }
+
+    /// Whether a destination is removed or drained depends on its connections, and the cached counts are old.
+    async fn refresh_connection_counts(
+        &mut self,
+        services: &BTreeSet<VirtualService>,
+        node_addresses: &BTreeSet<Ipv4Addr>,
+    ) -> Result<(), ApplyError> {
+        let mut shrinking = Vec::new();
+        for service in services {
+            if let Some(cached) = self.services.get(service)
+                && table::loses_destination(cached, self.table.wanted(service, node_addresses))
+            {
+                shrinking.push(*service);
+            }
+        }
+        if shrinking.is_empty() {
+            return Ok(());
+        }
+
+        for (service, destinations) in self.kernel.destinations(shrinking).await? {
+            if let Some(cached) = self.services.get_mut(&service) {
+                cached.destinations = destinations;
+            }
+        }
+        Ok(())
+    }
+
     /// Applies the additions on the basis of the cache. `None` if the kernel must be read first.
     async fn try_incremental_sync(&mut self, frontends: &BTreeSet<Frontend>) -> Option<PendingRemovals> {
         // It stays false until the whole sync has succeeded.
         if !std::mem::take(&mut self.in_sync) {
             return None;
         }
+
         match self.apply_additions(frontends).await {
             Ok(removals) => Some(removals),
             Err(error) => {
@@ -192,14 +213,15 @@ impl Ipvs {
     /// All frontends, desired or existing.
     fn all_frontends(&self) -> BTreeSet<Frontend> {
         let mut all = self.table.frontends();
-        all.extend(self.addresses.held.iter().map(|address| {
+        for address in &self.addresses.held {
             // Any port: only the address counts.
-            Frontend::Address((*address).into(), crate::plan::Protocol::Tcp, 0)
-        }));
-        all.extend(self.services.keys().filter_map(|service| {
-            let protocol = crate::plan::Protocol::from_nft_name(&service.protocol.to_string())?;
-            Some(Frontend::Address(service.address.into(), protocol, service.port))
-        }));
+            all.insert(Frontend::Address((*address).into(), Protocol::Tcp, 0));
+        }
+        for service in self.services.keys() {
+            if let Some(protocol) = Protocol::from_number(service.protocol) {
+                all.insert(Frontend::Address(service.address.into(), protocol, service.port));
+            }
+        }
         all
     }
 
@@ -225,12 +247,12 @@ impl Ipvs {
     fn renew_filter(&mut self, plan: &Plan) -> Changes {
         let translator = Translator::VirtualServer(self.addresses.own.clone());
         self.filter = Nftables::with_translator(self.nft.clone(), translator, &self.ranges);
-        let as_addition = |port: &crate::plan::PortPlan| PortChange { old: None, new: Some(port.clone()) };
+        let as_addition = |port: &PortPlan| PortChange { old: None, new: Some(port.clone()) };
         plan.ports.iter().map(|(name, port)| (name.clone(), as_addition(port))).collect_btree()
     }
 }
 
-fn address(frontend: &Frontend) -> Option<Ipv4Addr> {
+fn frontend_address(frontend: &Frontend) -> Option<Ipv4Addr> {
     match frontend {
         Frontend::Address(address, ..) => table::ipv4(*address),
         Frontend::NodePort(..) => None,
@@ -242,6 +264,7 @@ impl Proxier for Ipvs {
     fn monitor(&self) -> Result<mpsc::Receiver<()>, ApplyError> {
         let mut rules = self.filter.monitor()?;
         let mut addresses = self.kernel.monitor()?;
+
         let (sender, receiver) = mpsc::channel(1);
         self.tasks.spawn_boxed(async move {
             loop {
@@ -295,11 +318,13 @@ impl Proxier for Ipvs {
                 Err(error) => Err(error),
             },
         };
+
         // The changes are recorded even if IPVS fails.
         let filter_result =
             self.filter.reconcile(plan, full_filter_changes.as_ref().unwrap_or(changes)).await;
         let removals = removals?;
         filter_result?;
+
         self.apply_removals(removals).await?;
         self.in_sync = true;
         Ok(())

@@ -140,6 +140,7 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
         localhost::disable_or_warn(&*nft).await;
     }
     config.ranges.serves_localhost = localnet_monitor.is_some();
+
     let mut stacks = Vec::new();
     for ranges in served_ranges(&config.ranges, config.mode)? {
         let nft = nft.clone();
@@ -157,6 +158,7 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
         };
         stacks.push(FamilyStack::new(ranges, proxier));
     }
+
     let keep_localnet = async {
         match localnet_monitor {
             Some(monitor) => localhost::restore_on_change(&*nft, monitor).await,
@@ -190,11 +192,13 @@ async fn run_stacks(
     let slices: Informer<EndpointSlice> = start_informer(&context, Selection::default());
     tracker.set_optional_ports(config.optional_ports);
     tracker.follow(&services, &slices);
+
     // Rules do not wait for the Node: without its zone, traffic goes to every zone.
     let fields = Some(selector::named(&config.node_name));
     let own_node = start_informer(&context, Selection { fields, ..Selection::default() });
     tracker.follow_zone(&own_node);
     tracker.follow_addresses(&own_node, config.mode);
+
     let service_cidrs = start_informer(&context, Selection::default());
     tracker.follow_service_cidrs(&service_cidrs);
     let configured_networks: Vec<IpNet> =
@@ -209,6 +213,7 @@ async fn run_stacks(
     if stacks.iter().any(|stack| stack.family == IpFamily::V6) {
         health = health.with_ipv6();
     }
+
     let node = Node { name: config.node_name, served_locally: config.local_addresses, ..Node::default() };
     let mut proxy = Proxy {
         stacks,
@@ -226,6 +231,7 @@ async fn run_stacks(
         context: context.clone(),
         started: context.clock.now(),
     };
+
     let mut retry = proxy.reconcile(&tracker).await;
     let synced = async {
         wait_for_informers(&services, &slices, &own_node).await;
@@ -238,10 +244,11 @@ async fn run_stacks(
             () = &mut synced, if !proxy.synced => proxy.synced = true,
             // Changes that arrive during a sync are batched into the next.
             () = tracker.changed(), if proxy.synced => {}
-            touched = monitor.recv() => match touched {
-                Some(()) => { proxy.invalidate(); drain(&mut monitor); }
-                None => return Err(Error::MonitorEnded),
-            },
+            touched = monitor.recv() => {
+                touched.ok_or(Error::MonitorEnded)?;
+                proxy.invalidate();
+                drain(&mut monitor);
+            }
             () = sleep_until_deadline(retry) => proxy.invalidate(),
         }
         retry = proxy.reconcile(&tracker).await;
@@ -276,6 +283,7 @@ async fn wait_for_service_cidrs(
         let cluster_ips = service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten());
         cluster_ips.filter_map(|text| text.parse().ok()).any(is_outside)
     });
+
     if is_needed && tokio::time::timeout(FIRST_SYNC_TIMEOUT, service_cidrs.synced()).await.is_err() {
         tracing::warn!(
             "the ServiceCIDRs are not known yet; cluster IPs of added ones are not masqueraded until they are"
@@ -321,10 +329,12 @@ impl FamilyStack {
     async fn sync(&mut self, clock: &api_machinery::clock::Clock) -> Result<(), ApplyError> {
         let changes = std::mem::take(&mut self.pending);
         self.stale.extend(conntrack::stale_after_changes(&changes));
+
         let started = Instant::now();
         let result = self.proxier.reconcile(&self.plan, &changes).await;
         metrics::record_sync(self.family, started.elapsed());
         result?;
+
         metrics::record_programmed(self.family, &std::mem::take(&mut self.triggers), clock.now());
         Ok(())
     }
@@ -371,6 +381,7 @@ impl Proxy {
                 self.prepare_conntrack().await;
             }
         }
+
         // A failure in one family does not hold up the other.
         let mut outcome = Ok(());
         for stack in &mut self.stacks {
@@ -387,23 +398,30 @@ impl Proxy {
             return Some(Instant::now() + self.backoff.next_delay());
         }
         self.status.sync_succeeded(self.context.clock.now());
+
         // Only after the sync: under the old rules, the next packet would create the same stale entry again.
         for stack in &mut self.stacks {
             stack.clear_conntrack().await;
         }
-        if let Some(mode) = self.pending_cleanup.filter(|_| self.synced) {
-            let families: Vec<_> = self.stacks.iter().map(|stack| stack.family).collect();
-            match cleanup::remove_other_modes(mode)
-                .await
-                .and(cleanup::remove_unused_families(&families).await)
-            {
-                Ok(()) => self.pending_cleanup = None,
-                Err(error) => {
-                    tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying")
-                }
-            }
+
+        if self.synced
+            && let Some(mode) = self.pending_cleanup
+        {
+            self.remove_leftover_rules(mode).await;
         }
         self.stacks.iter().filter_map(|stack| stack.proxier.next_resync()).min()
+    }
+
+    /// Removes the rules of other modes than `mode`, and of IP families that the cluster no longer has.
+    async fn remove_leftover_rules(&mut self, mode: ProxyMode) {
+        let families: Vec<_> = self.stacks.iter().map(|stack| stack.family).collect();
+        let other_modes = cleanup::remove_other_modes(mode).await;
+        let unused_families = cleanup::remove_unused_families(&families).await;
+
+        match other_modes.and(unused_families) {
+            Ok(()) => self.pending_cleanup = None,
+            Err(error) => tracing::warn!(%error, "failed to remove the rules of other proxy modes; retrying"),
+        }
     }
 
     fn invalidate(&mut self) {
@@ -442,10 +460,12 @@ impl Proxy {
         for stack in &mut self.stacks {
             self.node.family = stack.family;
             stack.set_service_cidrs(tracker.service_cidrs());
+
             let recent =
                 triggers.iter().filter(|(family, time)| *family == stack.family && *time >= self.started);
             stack.triggers.extend(recent.map(|(_, time)| *time));
             stack.triggers.truncate(MAX_TRIGGERS);
+
             let filter = PortFilter {
                 ports: &protected,
                 node: &self.node,
@@ -469,6 +489,7 @@ impl Proxy {
                 conflicts.extend(filter.apply(&mut service_plan));
                 plan::merge_changes(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
             }
+
             // A dual-stack pod is an endpoint in each family, and counts once.
             for (service, check) in &stack.plan.health {
                 let known = checks.entry(service.clone()).or_insert(*check);

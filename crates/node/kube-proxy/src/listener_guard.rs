@@ -47,6 +47,7 @@ impl<'a> ListenerGuard<'a> {
         let requests = reservation::listen_as_guard().inspect_err(|error| {
             tracing::warn!(%error, "failed to listen for port reservations; they apply after up to {RESCAN_INTERVAL:?}");
         });
+
         let mut guard = Self {
             nft,
             tracker,

@@ -68,11 +68,17 @@ pub(crate) static LIVEZ: Counter<1> =
 
 /// The family and the trigger time of a change of an EndpointSlice, if the change has a new one.
 pub(crate) fn trigger(old: Option<&EndpointSlice>, new: &EndpointSlice) -> Option<(IpFamily, Timestamp)> {
-    let time = |slice: &EndpointSlice| {
-        slice.metadata.annotations.as_ref()?.get(TRIGGER_TIME)?.parse::<Timestamp>().ok()
-    };
+    let time = trigger_time(new)?;
+    if old.and_then(trigger_time) == Some(time) {
+        return None;
+    }
+
     let family = if new.address_type == "IPv6" { IpFamily::V6 } else { IpFamily::V4 };
-    time(new).filter(|new| old.and_then(time) != Some(*new)).map(|time| (family, time))
+    Some((family, time))
+}
+
+fn trigger_time(slice: &EndpointSlice) -> Option<Timestamp> {
+    slice.metadata.annotations.as_ref()?.get(TRIGGER_TIME)?.parse().ok()
 }
 
 fn label(family: IpFamily) -> [&'static str; 1] {

@@ -73,6 +73,7 @@ impl Nftables {
                 }
             },
         };
+
         self.apply(&transaction).await?;
         self.in_sync = true;
         Ok(())
@@ -114,6 +115,7 @@ impl Proxier for Nftables {
                 }
             }
         }
+
         Ok(self.full_sync().await?)
     }
 }
@@ -154,11 +156,12 @@ pub fn parse_listing(listing: &Json) -> Option<Ruleset> {
         match kind.as_str() {
             "map" | "set" => {
                 let name = text("name");
-                let listed = body["elem"].as_array().or(body["elements"].as_array());
-                let listed = listed.filter(|_| !name.starts_with(AFFINITY_SET_PREFIX));
-                let elements: Option<BTreeMap<Key, Value>> =
-                    listed.map(Vec::as_slice).unwrap_or_default().iter().map(parse_element).collect();
-                ruleset.maps.insert(name, Map { kind: String::new(), elements: elements? });
+                let elements = if name.starts_with(AFFINITY_SET_PREFIX) {
+                    BTreeMap::new()
+                } else {
+                    parse_elements(body)?
+                };
+                ruleset.maps.insert(name, Map { kind: String::new(), elements });
             }
             "chain" => {
                 ruleset.chains.entry(text("name")).or_insert_with(Chain::default);
@@ -171,6 +174,11 @@ pub fn parse_listing(listing: &Json) -> Option<Ruleset> {
         }
     }
     Some(ruleset)
+}
+
+fn parse_elements(map: &Json) -> Option<BTreeMap<Key, Value>> {
+    let listed = map["elem"].as_array().or(map["elements"].as_array());
+    listed.map(Vec::as_slice).unwrap_or_default().iter().map(parse_element).collect()
 }
 
 /// A map element is `[key, value]`, a set element is the key.

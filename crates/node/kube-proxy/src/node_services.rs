@@ -44,11 +44,13 @@ impl OwnAddresses {
 /// A Node's internal and external IPs.
 pub(crate) fn listed_addresses(node: &core::Node) -> Vec<IpAddr> {
     let listed = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
-    let listed = listed.filter(|one| ["InternalIP", "ExternalIP"].contains(&one.type_.as_str()));
-    listed.filter_map(|one| one.address.parse().ok()).collect()
+    listed
+        .filter(|entry| matches!(entry.type_.as_str(), "InternalIP" | "ExternalIP"))
+        .filter_map(|entry| entry.address.parse().ok())
+        .collect()
 }
 
-/// The ports of loopback servers that make no reservation: etcd's metrics, stock components, and containerd's streams on an
+/// The ports of loopback servers that make no reservation: etcd's metrics, upstream components, and containerd's streams on an
 /// ephemeral port.
 pub(crate) fn is_reserved_on_localhost(port: u16) -> bool {
     matches!(port, 2381 | 10248..=10259 | 32768..)
@@ -71,22 +73,21 @@ pub fn plan(
     node: &Node,
     own: &OwnAddresses,
 ) -> ServicePlan {
-    let mut addresses =
-        service.spec.iter().flat_map(|spec| spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip));
-    let is_replacement = addresses
-        .any(|text| text.parse::<IpAddr>().is_ok_and(|address| node.served_locally.contains(&address)))
+    let replaces_local_dns = has_locally_served_address(service, node)
         && slices.iter().any(|slice| slice.address_type == node.family.name() && has_serving_endpoint(slice));
-    let without_dns = is_replacement.then(|| Node { served_locally: Vec::new(), ..node.clone() });
-    let node = without_dns.as_ref().unwrap_or(node);
+    let node = if replaces_local_dns { &Node { served_locally: Vec::new(), ..node.clone() } } else { node };
+
     if !is_on_node_addresses(service) {
         return admit_own_node(plan::plan(service, slices, node), node, own);
     }
+
     let entry =
         |address: &IpAddr| LoadBalancerIngress { ip: Some(address.to_string()), ..Default::default() };
-    let mut here = service.clone();
-    here.status.get_or_insert_default().load_balancer =
+    let mut on_this_node = service.clone();
+    on_this_node.status.get_or_insert_default().load_balancer =
         Some(LoadBalancerStatus { ingress: Some(own.served.iter().map(entry).collect()) });
-    let mut planned = plan::plan(&here, slices, node);
+    let mut planned = plan::plan(&on_this_node, slices, node);
+
     for port in planned.ports.values_mut() {
         port.frontends.retain(|frontend, access| match (frontend, access.frontend_type) {
             (Frontend::Address(_, protocol, number), FrontendType::LoadBalancer) => {
@@ -98,26 +99,36 @@ pub fn plan(
     admit_own_node(planned, node, own)
 }
 
+fn has_locally_served_address(service: &Service, node: &Node) -> bool {
+    let Some(spec) = &service.spec else { return false };
+    let mut cluster_ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    cluster_ips.any(|text| text.parse().is_ok_and(|address| node.served_locally.contains(&address)))
+}
+
 /// Serves the ports that a `servicelb` Service has on this node on 127.0.0.1 too, as the host ports of k3s's pods are.
 pub(crate) fn add_localhost(service: &Service, planned: &mut ServicePlan) {
     if !is_on_node_addresses(service) {
         return;
     }
+
     // Without endpoints, a program of the host keeps the port.
     for port in planned.ports.values_mut().filter(|port| !port.cluster.is_empty()) {
-        let on_localhost = port.frontends.iter().find_map(|(frontend, access)| match *frontend {
-            Frontend::Address(_, protocol, number)
-                if access.frontend_type == FrontendType::LoadBalancer
-                    && !is_reserved_on_localhost(number) =>
-            {
-                // Only the node itself can connect, and it may use the cluster IP as well.
-                let access = Access { sources: Vec::new(), ..access.clone() };
-                Some((Frontend::Address(Ipv4Addr::LOCALHOST.into(), protocol, number), access))
-            }
-            _ => None,
-        });
+        let on_localhost =
+            port.frontends.iter().find_map(|(frontend, access)| to_localhost(*frontend, access));
         port.frontends.extend(on_localhost);
     }
+}
+
+/// The counterpart of a load balancer's frontend on 127.0.0.1.
+fn to_localhost(frontend: Frontend, access: &Access) -> Option<(Frontend, Access)> {
+    let Frontend::Address(_, protocol, number) = frontend else { return None };
+    if access.frontend_type != FrontendType::LoadBalancer || is_reserved_on_localhost(number) {
+        return None;
+    }
+
+    // Only the node itself can connect, and it may use the cluster IP as well.
+    let unrestricted = Access { sources: Vec::new(), ..access.clone() };
+    Some((Frontend::Address(Ipv4Addr::LOCALHOST.into(), protocol, number), unrestricted))
 }
 
 /// Whether [`plan()`] needs the node's addresses for a Service.
@@ -130,14 +141,19 @@ fn admit_own_node(mut planned: ServicePlan, node: &Node, own: &OwnAddresses) -> 
     let Some(primary) = own.all.iter().find(|address| IpFamily::of(**address) == node.family) else {
         return planned;
     };
+
     for port in planned.ports.values_mut() {
-        let restricted = port.frontends.iter_mut().filter_map(|(frontend, access)| match frontend {
-            Frontend::Address(address, ..) if access.sources.iter().any(|range| range.contains(*primary)) => {
-                Some((Network::host(*address), &mut access.sources))
+        let mut balancers = Vec::new();
+        let mut source_lists = Vec::new();
+        for (frontend, access) in &mut port.frontends {
+            if let Frontend::Address(address, ..) = frontend
+                && access.sources.iter().any(|range| range.contains(*primary))
+            {
+                balancers.push(Network::host(*address));
+                source_lists.push(&mut access.sources);
             }
-            _ => None,
-        });
-        let (balancers, source_lists): (Vec<Network>, Vec<&mut Vec<Network>>) = restricted.unzip();
+        }
+
         for sources in source_lists {
             sources.extend(&balancers);
         }

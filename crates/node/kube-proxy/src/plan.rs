@@ -68,9 +68,11 @@ impl Ranges {
 
     /// The networks of this family that node ports are restricted to; `None` if they are not restricted.
     pub(crate) fn node_port_networks(&self) -> Option<Vec<IpNet>> {
-        let all = &self.node_port_addresses;
-        let own = all.iter().copied().filter(|network| IpFamily::of(network.addr()) == self.family());
-        (!all.is_empty()).then(|| own.collect())
+        if self.node_port_addresses.is_empty() {
+            return None;
+        }
+        let all = self.node_port_addresses.iter().copied();
+        Some(all.filter(|network| IpFamily::of(network.addr()) == self.family()).collect())
     }
 
     /// Every CIDR of this family that cluster IPs come from, without overlaps.
@@ -98,19 +100,20 @@ impl Ranges {
 
     /// The ranges of each family that has both a pod and a Service CIDR, in the order of the pod CIDRs. Never empty.
     pub fn per_family(&self) -> Result<Vec<Self>, RangesError> {
-        let parse = |list| parse_cidrs(list).map_err(RangesError::Invalid);
-        let pods = parse(&self.pods)?;
-        let services = parse(&self.services)?;
+        let pod_cidrs = parse_cidrs(&self.pods).map_err(RangesError::Invalid)?;
+        let service_cidrs = parse_cidrs(&self.services).map_err(RangesError::Invalid)?;
+
         let mut all: Vec<Self> = Vec::new();
-        for pods in pods {
+        for pods in pod_cidrs {
             let family = IpFamily::of(pods.addr());
             if all.iter().any(|known| known.family() == family) {
                 return Err(RangesError::DuplicateFamily(self.pods.clone()));
             }
-            if let Some(services) = services.iter().find(|net| IpFamily::of(net.addr()) == family) {
+            if let Some(services) = service_cidrs.iter().find(|cidr| IpFamily::of(cidr.addr()) == family) {
                 all.push(Self { pods: pods.to_string(), services: services.to_string(), ..self.clone() });
             }
         }
+
         if all.is_empty() {
             Err(RangesError::NoCommonFamily { pods: self.pods.clone(), services: self.services.clone() })
         } else {
@@ -144,6 +147,8 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    const ALL: [Self; 3] = [Self::Tcp, Self::Udp, Self::Sctp];
+
     /// Parses a `protocol` field, which defaults to TCP.
     pub fn parse(name: Option<&str>) -> Option<Self> {
         match name.unwrap_or("TCP") {
@@ -172,10 +177,16 @@ impl Protocol {
         }
     }
 
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        Self::ALL.into_iter().find(|protocol| protocol.number() == number)
+    }
+
     /// Parses a name as nft prints it. Without `/etc/protocols` that is the number.
     pub fn from_nft_name(name: &str) -> Option<Self> {
-        let is = |protocol: &Self| protocol.name() == name || Ok(protocol.number()) == name.parse();
-        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(is)
+        match name.parse() {
+            Ok(number) => Self::from_number(number),
+            Err(_) => Self::ALL.into_iter().find(|protocol| protocol.name() == name),
+        }
     }
 }
 
@@ -365,16 +376,18 @@ impl Plan {
             port: String::new(),
             protocol: Protocol::Tcp,
         };
-        let of_service = self.ports.range(first..);
-        let of_service =
-            of_service.take_while(|(name, _)| name.namespace == *namespace && name.service == *service);
+        let of_service = self
+            .ports
+            .range(first..)
+            .take_while(|(name, _)| name.namespace == *namespace && name.service == *service);
         let mut names: BTreeSet<PortName> = of_service.map(|(name, _)| name.clone()).collect_btree();
         names.extend(part.ports.keys().cloned());
-        let mut new = part.ports;
+
+        let mut new_ports = part.ports;
         let mut changes = Changes::new();
         for name in names {
             let old = self.ports.remove(&name);
-            let new = new.remove(&name);
+            let new = new_ports.remove(&name);
             if let Some(new) = &new {
                 self.ports.insert(name.clone(), new.clone());
             }
@@ -382,6 +395,7 @@ impl Plan {
                 changes.insert(name, PortChange { old, new });
             }
         }
+
         let key = (namespace.clone(), service.clone());
         match part.health {
             Some(health) => self.health.insert(key, health),

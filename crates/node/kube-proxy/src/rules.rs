@@ -61,7 +61,7 @@ impl Translator {
     }
 }
 
-/// Sets that only this translator needs.
+/// The shared objects that are sets rather than maps, and that a change of the proxy mode deletes.
 const SETS: [MapName; 4] = [MapName::Refused, MapName::RefusedNodePorts, MapName::Held, MapName::Served];
 
 /// An actual or desired ruleset.
@@ -182,6 +182,7 @@ impl Transaction {
         if old.is_some_and(|old| old.rules == chain.rules) {
             return;
         }
+
         if old.is_some_and(|old| !old.rules.is_empty()) {
             push_line(&mut self.before, format_args!("flush chain {ip} {TABLE} {name}"));
         }
@@ -201,6 +202,7 @@ impl Transaction {
                 push_line(&mut self.after, format_args!("{verb} chain {ip} {TABLE} {chain}"));
             }
         }
+
         for map in maps {
             let is_set =
                 map.starts_with(AFFINITY_SET_PREFIX) || SETS.iter().any(|set| set.to_string() == map);
@@ -226,12 +228,13 @@ impl Transaction {
 /// references to them (maps, chains, rules, elements) and deleted in reverse order.
 pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
     let empty = Ruleset::default();
-    let none = Map::default();
+    let empty_map = Map::default();
     let mut transaction = Transaction::new(desired.family);
     let ip = desired.family.nft();
     if actual.is_none() {
         push_line(&mut transaction.before, format_args!("add table {ip} {TABLE}"));
     }
+
     let actual = actual.unwrap_or(&empty);
     for (name, map) in desired.maps.iter().filter(|(name, _)| !actual.maps.contains_key(*name)) {
         transaction.add_map(name, &map.kind);
@@ -242,8 +245,9 @@ pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
     for (name, chain) in &desired.chains {
         transaction.rewrite_chain(name, actual.chains.get(name), chain);
     }
+
     for (name, map) in &desired.maps {
-        let old = &actual.maps.get(name).unwrap_or(&none).elements;
+        let old = &actual.maps.get(name).unwrap_or(&empty_map).elements;
         for (key, value) in old {
             transaction.change_element(name, *key, Some(value.clone()), map.elements.get(key).cloned());
         }
@@ -251,6 +255,7 @@ pub fn difference(actual: Option<&Ruleset>, desired: &Ruleset) -> Transaction {
             transaction.change_element(name, *key, None, Some(value.clone()));
         }
     }
+
     // Deleting a map deletes its elements, but a chain can be deleted only once no element refers to it.
     for (name, map) in actual.maps.iter().filter(|(name, _)| !desired.maps.contains_key(*name)) {
         for (key, value) in &map.elements {

@@ -63,7 +63,7 @@ impl ProxyHealth {
         self.state().last_error.clone()
     }
 
-    /// A node that is missing or about to be deleted is not eligible for load balancer traffic.
+    /// A node that is missing or about to be deleted is not eligible, so that load balancers drain it. See upstream's `NodeEligible`.
     pub(crate) fn set_node(&self, node: Option<&Node>) {
         self.state().node_eligible = node.is_some_and(|node| {
             let mut taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
@@ -83,6 +83,7 @@ impl ProxyHealth {
                 None => http::bind_reserved(SocketAddr::from((Ipv4Addr::LOCALHOST, HEALTHZ_PORT))).await,
             }
         };
+
         let health = self.clone();
         let clock = context.clock.clone();
         http::serve(listener, &context.tasks, &context.shutdown, move |path| {
@@ -99,8 +100,10 @@ impl ProxyHealth {
             "/readyz" => return text_response(StatusCode::OK, "ok"),
             _ => return text_response(StatusCode::NOT_FOUND, "404 page not found\n"),
         };
+
         let responses = if path == "/healthz" { &HEALTHZ } else { &LIVEZ };
         responses.with([if ok { "200" } else { "503" }]).inc();
+
         let mut body = json!({
             "lastUpdated": rfc3339_micro(if ok { now } else { last_updated }),
             "currentTime": rfc3339_micro(now),
@@ -125,6 +128,7 @@ pub(crate) fn serve_metrics(
         ProxyMode::Iptables => "iptables",
         ProxyMode::Ipvs => "ipvs",
     };
+
     http::serve(listener, &context.tasks, &context.shutdown, move |path| match path {
         "/proxyMode" => text_response(StatusCode::OK, name),
         "/metrics" => metrics_response(Component::KubeProxy.page(api_machinery::VERSION)),

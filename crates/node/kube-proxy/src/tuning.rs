@@ -64,11 +64,11 @@ impl ConntrackSettings {
     }
 
     fn parameters(&self, cpus: i64) -> Vec<(&'static str, i64)> {
-        let max = match (self.max_per_core, self.min) {
-            (Some(0), _) => 0,
-            (per_core, min) => (i64::from(per_core.unwrap_or(DEFAULT_MAX_PER_CORE)) * cpus)
-                .max(min.unwrap_or(DEFAULT_MIN).into()),
-        };
+        let per_core = i64::from(self.max_per_core.unwrap_or(DEFAULT_MAX_PER_CORE));
+        let min = i64::from(self.min.unwrap_or(DEFAULT_MIN));
+        // As in upstream's `getConntrackMax`, zero per core turns the minimum off too.
+        let max = if per_core == 0 { 0 } else { (per_core * cpus).max(min) };
+
         let seconds = |time: Duration| i64::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
         let all = [
             ("max", max),

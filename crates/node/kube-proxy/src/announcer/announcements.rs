@@ -84,12 +84,14 @@ impl AnnouncementTable {
         let Some(entry) = entries.get_mut(&address).filter(|entry| Arc::ptr_eq(&entry.wake, wake)) else {
             return Change::None;
         };
+
         let before = entry.held_until;
         match attempt {
             Attempt::Held => entry.held_until = Some(good_until),
             Attempt::Others(_) => entry.held_until = None,
             Attempt::Unknown => entry.held_until = before.map(|until| until.min(good_until)),
         }
+
         match (before, entry.held_until) {
             (None, Some(_)) => Change::Taken,
             (Some(_), None) => Change::Lost,

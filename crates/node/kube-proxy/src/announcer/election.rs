@@ -60,6 +60,7 @@ impl Election {
     pub async fn run(mut self, wake: Arc<Notify>, stop: CancellationToken) {
         let rank = u32::try_from(self.candidacy.borrow().rank).unwrap_or(u32::MAX);
         let head_start = tokio::time::sleep(DELAY_PER_RANK.saturating_mul(rank).min(TIMING.retry));
+
         let mut announcements_left = 0;
         let mut contested = false;
         let mut may_take_over_at = Instant::now();
@@ -68,7 +69,7 @@ impl Election {
             let began = Instant::now();
             let Some(holder) = stop.run_until_cancelled(self.candidate.read_holder()).await else { break };
             let candidacy = self.candidacy.borrow_and_update().clone();
-            // A node that has lost the API falls silent, since its packet rules go stale.
+            // A node that cannot reach the API server stops its heartbeats, since its packet rules go stale.
             let takes_part =
                 holder.as_ref().is_some_and(|holder| candidacy.may_acquire() || *holder == self.node_name);
             self.table.set_active(self.address, takes_part);
@@ -80,9 +81,12 @@ impl Election {
                 may_take_over_at = Instant::now() + TIMING.retry + TIMING.duration;
                 Attempt::Unknown
             };
+
             let is_unrivalled = attempt == Attempt::Held && candidacy.eligible.len() == 1;
-            let good_until =
-                began + TIMING.renew_deadline + if is_unrivalled { IDLE_INTERVAL } else { Duration::ZERO };
+            let mut good_until = began + TIMING.renew_deadline;
+            if is_unrivalled {
+                good_until += IDLE_INTERVAL;
+            }
             match self.table.record_attempt(self.address, &wake, attempt, good_until) {
                 Change::None => {}
                 Change::Taken => {
@@ -93,15 +97,17 @@ impl Election {
                     tracing::info!(address = %self.address, "another node took over the load balancer address")
                 }
             }
-            let by = self.table.take_conflict(self.address);
-            if let Some(by) = by {
+
+            let conflict = self.table.take_conflict(self.address);
+            if let Some(by) = conflict {
                 announcements_left = announcements_left.max(1);
                 // A conflict is reported once for as long as it lasts.
                 if !contested && self.table.announces(self.address) {
                     self.report_conflict(by);
                 }
             }
-            contested = by.is_some();
+            contested = conflict.is_some();
+
             if announcements_left > 0 && self.table.announces(self.address) {
                 announcements_left -= 1;
                 announce(&*self.socket, self.address);
@@ -146,6 +152,7 @@ impl Election {
         if let Attempt::Others(until) = attempt {
             next = next.min(until);
         }
+
         tokio::time::sleep_until((now + MIN_ATTEMPT_INTERVAL).min(next)).await;
         tokio::select! {
             () = tokio::time::sleep_until(next) => {}
@@ -163,7 +170,6 @@ impl Election {
         self.recorder.event(&self.reference(), EventType::Normal, "AddressAnnounced", message);
     }
 
-    /// Reports an address conflict.
     fn report_conflict(&self, by: MacAddress) {
         let address = self.address;
         tracing::warn!(%address, %by, "address conflict: another host on the link uses the load balancer address");
@@ -186,13 +192,14 @@ impl Election {
 
 /// Tells the other hosts on the link that an address is here now.
 pub(super) fn announce(socket: &dyn ArpSocket, address: Ipv4Addr) {
-    let send_all = || -> io::Result<()> {
-        for packet in responder::announcements(address, socket.hardware_address()?) {
-            socket.send(MacAddress::BROADCAST, &packet)?;
-        }
-        Ok(())
-    };
-    if let Err(error) = send_all() {
+    if let Err(error) = send_announcements(socket, address) {
         tracing::warn!(%address, %error, "failed to send gratuitous ARP");
     }
+}
+
+fn send_announcements(socket: &dyn ArpSocket, address: Ipv4Addr) -> io::Result<()> {
+    for packet in responder::announcements(address, socket.hardware_address()?) {
+        socket.send(MacAddress::BROADCAST, &packet)?;
+    }
+    Ok(())
 }

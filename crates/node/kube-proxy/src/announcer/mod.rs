@@ -72,6 +72,7 @@ pub async fn run(context: Context, config: Config, open: impl Fn() -> io::Result
         table: AnnouncementTable::default(),
         heard: Arc::default(),
     };
+
     let mut backoff = LINK_BACKOFF;
     while !announcer.context.shutdown.is_cancelled() {
         let Err(error) = announcer.serve(&open).await else { return };
@@ -87,18 +88,24 @@ struct Announcer {
     /// Started with the first address to announce, since most clusters have none.
     nodes: Option<Informer<Node>>,
     /// For Services with `externalTrafficPolicy: Local`.
-    slices: BTreeMap<ObjectKey, (Informer<EndpointSlice>, CancellationToken)>,
+    slices: BTreeMap<ObjectKey, SliceWatch>,
     changed: Arc<Notify>,
     recorder: Recorder,
     table: AnnouncementTable,
     heard: Arc<Heard>,
 }
 
+/// The EndpointSlices of one Service.
+struct SliceWatch {
+    informer: Informer<EndpointSlice>,
+    stop: CancellationToken,
+}
+
 #[derive(Default)]
 struct Elections {
     running: BTreeMap<Ipv4Addr, RunningElection>,
     tasks: JoinSet<()>,
-    /// That of this node's heartbeats, while there is another node to hear them.
+    /// The signature of this node's heartbeats. `None` while there is no other node to hear them.
     signature: Option<MacAddress>,
 }
 
@@ -113,6 +120,7 @@ impl Announcer {
         let socket = open()?;
         let mut elections = Elections::default();
         self.reconcile(&mut elections, &socket);
+
         let mut ticks = tokio::time::interval(heartbeats::INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let outcome = loop {
@@ -128,6 +136,7 @@ impl Announcer {
                 }
             }
         };
+
         for (address, RunningElection { stop, .. }) in std::mem::take(&mut elections.running) {
             self.table.remove_election(address);
             stop.cancel();
@@ -149,6 +158,7 @@ impl Announcer {
             self.heard.record(packet);
             return Ok(());
         }
+
         match responder::react(packet, socket.hardware_address()?, |address| self.table.announces(address)) {
             Reaction::None => {}
             Reaction::Contested(address) => {
@@ -167,8 +177,9 @@ impl Announcer {
         } else {
             Vec::new()
         };
+
         let slices =
-            |key: &ObjectKey| self.slices.get(key).map(|(slices, _)| slices.list()).unwrap_or_default();
+            |key: &ObjectKey| self.slices.get(key).map(|watch| watch.informer.list()).unwrap_or_default();
         let mut plan = plan::plan(&services, slices, &nodes, &self.node_name);
         let contested = plan.values().find(|candidacy| candidacy.eligible.len() > 1);
         elections.signature = contested.map(|candidacy| candidacy.eligible[candidacy.rank].signature);
@@ -184,6 +195,7 @@ impl Announcer {
             }
             true
         });
+
         for (address, candidacy) in plan {
             let name = address.to_string();
             let identity = self.node_name.clone();
@@ -199,6 +211,7 @@ impl Announcer {
                 recorder: self.recorder.clone(),
                 node_name: self.node_name.clone(),
             };
+
             let stop = CancellationToken::new();
             elections.tasks.spawn_boxed(election.run(self.table.register_election(address), stop.clone()));
             elections.running.insert(address, RunningElection { candidacy, stop });
@@ -210,28 +223,30 @@ impl Announcer {
         let wanted = |service: &&Arc<Service>| plan::is_announced(service) && plan::is_local(service);
         let mut before = std::mem::take(&mut self.slices);
         for key in services.iter().filter(wanted).map(|service| ObjectKey::of(&**service)) {
-            let followed = before.remove(&key).unwrap_or_else(|| self.slices_of(&key));
+            let followed = before.remove(&key).unwrap_or_else(|| self.watch_slices(&key));
             self.slices.insert(key, followed);
         }
-        for (_, stop) in before.into_values() {
-            stop.cancel();
+
+        for unneeded in before.into_values() {
+            unneeded.stop.cancel();
         }
     }
 
     fn nodes(&mut self) -> &Informer<Node> {
         let Self { context, changed, nodes, .. } = self;
-        let all = || Api::all(context.client.clone());
         nodes.get_or_insert_with(|| {
-            start_informer(context, &context.shutdown, all(), Selection::default(), changed)
+            let api = Api::all(context.client.clone());
+            start_informer(context, &context.shutdown, api, Selection::default(), changed)
         })
     }
 
-    fn slices_of(&self, key: &ObjectKey) -> (Informer<EndpointSlice>, CancellationToken) {
+    fn watch_slices(&self, key: &ObjectKey) -> SliceWatch {
         let stop = self.context.shutdown.child_token();
         let labels = Some(format!("kubernetes.io/service-name={}", key.name));
         let api = Api::namespaced(self.context.client.clone(), &key.namespace);
         let selection = Selection { labels, ..Selection::default() };
-        (start_informer(&self.context, &stop, api, selection, &self.changed), stop)
+        let informer = start_informer(&self.context, &stop, api, selection, &self.changed);
+        SliceWatch { informer, stop }
     }
 }
 

@@ -108,17 +108,19 @@ pub fn plan<S: Deref<Target = EndpointSlice>>(
 ) -> BTreeMap<Ipv4Addr, Candidacy> {
     let nodes: Vec<&Node> = nodes.iter().map(Deref::deref).collect();
     let taken = node_addresses(&nodes);
-    let nodes: Vec<_> = nodes.into_iter().filter_map(EligibleNode::of).collect();
+    let eligible_nodes: Vec<_> = nodes.into_iter().filter_map(EligibleNode::of).collect();
+
     let mut plan = BTreeMap::new();
     for service in services.iter().map(Deref::deref).filter(|service| is_announced(service)) {
         let key = ObjectKey::of(service);
-        let with_endpoints = is_local(service).then(|| nodes_with_endpoints(&slices(&key)));
+        let with_endpoints = if is_local(service) { Some(nodes_with_endpoints(&slices(&key))) } else { None };
         for address in ingress_ips(service) {
             if taken.contains(&address) {
                 tracing::warn!(%address, service = %key, "ignoring a load balancer address that is a node's own address");
                 continue;
             }
-            let eligible = rank_nodes(address, &nodes, with_endpoints.as_ref());
+
+            let eligible = rank_nodes(address, &eligible_nodes, with_endpoints.as_ref());
             let Some(rank) = eligible.iter().position(|node| node.name == node_name) else { continue };
             let uid = service.metadata.uid.clone().unwrap_or_default();
             // If two Services have one address the first wins, as in kube-proxy.
@@ -149,23 +151,21 @@ fn rank_nodes(
 }
 
 fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.into_iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// The nodes with ready endpoints; if there is none anywhere, those whose endpoints still serve while they terminate.
 fn nodes_with_endpoints(slices: &[impl Deref<Target = EndpointSlice>]) -> BTreeSet<String> {
     let endpoints: Vec<&Endpoint> =
         slices.iter().flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default()).collect();
-    let nodes_where = |is_usable: fn(&Endpoint) -> bool| -> BTreeSet<String> {
-        endpoints
-            .iter()
-            .filter(|endpoint| is_usable(endpoint))
-            .filter_map(|one| one.node_name.clone())
-            .collect_btree()
-    };
-    let ready = nodes_where(is_endpoint_ready);
-    if ready.is_empty() { nodes_where(is_endpoint_serving) } else { ready }
+    let ready = nodes_hosting(&endpoints, is_endpoint_ready);
+    if ready.is_empty() { nodes_hosting(&endpoints, is_endpoint_serving) } else { ready }
+}
+
+fn nodes_hosting(endpoints: &[&Endpoint], is_usable: fn(&Endpoint) -> bool) -> BTreeSet<String> {
+    let usable = endpoints.iter().filter(|endpoint| is_usable(endpoint));
+    usable.filter_map(|endpoint| endpoint.node_name.clone()).collect_btree()
 }
 
 /// Conditions that are not set count as ready (EndpointSlice API documentation).

@@ -59,11 +59,14 @@ impl SharedChain {
     /// The rules that must come last in the chain.
     pub fn trailing_rules(self, ranges: &Ranges) -> Vec<String> {
         const COMMENT: &str = "kubernetes service nodeports; NOTE: this must be the last rule in this chain";
+        if self != Self::Services {
+            return Vec::new();
+        }
+
         let jump = |to: &str| {
             format!("-m comment --comment \"{COMMENT}\" -m addrtype --dst-type LOCAL {to} -j KUBE-NODEPORTS")
         };
         match ranges.node_port_networks() {
-            _ if self != Self::Services => Vec::new(),
             None => vec![jump("! -d 127.0.0.0/8")],
             Some(networks) => {
                 let jumps = networks.iter().map(|network| jump(&format!("-d {network}")));
@@ -148,10 +151,12 @@ pub fn base_chains(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) 
     // Multicast and broadcast stay on the bridge, where the discovery protocols of pods need the real source.
     egress.extend(["224.0.0.0/4", "255.255.255.255"].map(|network| format!("-d {network} -j RETURN")));
     egress.push("-m addrtype ! --dst-type LOCAL -j MASQUERADE --random-fully".to_owned());
+
     let refuse: Vec<String> = services
         .iter()
         .map(|network| format!("-d {network} -m addrtype ! --dst-type LOCAL -j REJECT"))
         .collect();
+
     let mut forward = Vec::new();
     // A packet outside the TCP window is not translated back, and its receiver would reset the connection. Liberal
     // tracking prevents that too, and is how hosts with asymmetric routes opt out of this rule.
@@ -166,6 +171,7 @@ pub fn base_chains(ranges @ Ranges { pods, .. }: &Ranges, is_tcp_liberal: bool) 
          -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
             .to_owned(),
     ]);
+
     let chain = |table, name: &str, rules: &[String]| ((table, name.to_owned()), rules.to_vec());
     Chains::from([
         chain(Table::Nat, "KUBE-MARK-MASQ", &[format!("-j MARK --or-mark {MARK}")]),
@@ -225,45 +231,46 @@ impl Builder<'_> {
     fn add_backend_chains(&mut self, external: Option<&Access>, ranges: &Ranges) {
         let cluster = self.chain("KUBE-SVC-");
         let local = self.chain("KUBE-SVL-");
-        let internal_local = self.plan.frontends.values().any(|access| self.is_local_cluster_ip(access));
+        let internal_local = self.plan.frontends.values().any(is_local_cluster_ip);
         if !self.plan.cluster.is_empty() {
             let leading_rules = self.masquerade_outside(ranges);
             self.add_balancing_chain(cluster.clone(), leading_rules, &self.plan.cluster);
         }
+
         let external_local = external.is_some_and(|access| access.local_only);
         if (external_local || internal_local) && !self.plan.local.is_empty() {
             let leading_rules = if internal_local { self.masquerade_outside(ranges) } else { Vec::new() };
             self.add_balancing_chain(local.clone(), leading_rules, &self.plan.local);
         }
-        if external.is_none() || self.plan.cluster.is_empty() {
-            return;
+
+        if external.is_some() && !self.plan.cluster.is_empty() {
+            let rules = self.external_rules(external_local, &cluster, &local, &ranges.pods);
+            self.part.own.insert(self.chain("KUBE-EXT-"), rules);
         }
-        let name = self.name;
-        let Ranges { pods, .. } = ranges;
-        let comment =
-            |what: &str| format!("-m comment --comment \"{what} for {name} external destinations\"");
-        let rules = if external_local {
-            let mut rules = vec![
-                format!("-s {pods} {} -j {cluster}", comment("pod traffic")),
-                format!(
-                    "{} -m addrtype --src-type LOCAL -j KUBE-MARK-MASQ",
-                    comment("masquerade LOCAL traffic")
-                ),
-                format!("{} -m addrtype --src-type LOCAL -j {cluster}", comment("route LOCAL traffic")),
-            ];
-            if !self.plan.local.is_empty() {
-                rules.push(format!("-j {local}"));
-            }
-            rules
-        } else {
-            vec![format!("{} -j KUBE-MARK-MASQ", comment("masquerade traffic")), format!("-j {cluster}")]
-        };
-        self.part.own.insert(self.chain("KUBE-EXT-"), rules);
     }
 
-    /// Whether this is a ClusterIP with traffic policy Local.
-    fn is_local_cluster_ip(&self, access: &Access) -> bool {
-        access.frontend_type == FrontendType::ClusterIp && access.local_only
+    /// The rules that lead from external frontends to the chain `cluster` or `local`.
+    fn external_rules(&self, is_policy_local: bool, cluster: &str, local: &str, pods: &str) -> Vec<String> {
+        let name = self.name;
+        let comment =
+            |what: &str| format!("-m comment --comment \"{what} for {name} external destinations\"");
+        if !is_policy_local {
+            return vec![
+                format!("{} -j KUBE-MARK-MASQ", comment("masquerade traffic")),
+                format!("-j {cluster}"),
+            ];
+        }
+
+        // Traffic policy Local restricts only external clients. Pods and the node itself reach every backend.
+        let mut rules = vec![
+            format!("-s {pods} {} -j {cluster}", comment("pod traffic")),
+            format!("{} -m addrtype --src-type LOCAL -j KUBE-MARK-MASQ", comment("masquerade LOCAL traffic")),
+            format!("{} -m addrtype --src-type LOCAL -j {cluster}", comment("route LOCAL traffic")),
+        ];
+        if !self.plan.local.is_empty() {
+            rules.push(format!("-j {local}"));
+        }
+        rules
     }
 
     /// Masquerades ClusterIP traffic that is not from a pod, so that replies return through this node.
@@ -289,13 +296,16 @@ impl Builder<'_> {
         let name = self.name;
         let comment = |(address, port): &Backend| comment(name, &format!("-> {address}:{port}"));
         if let Some(affinity) = self.plan.affinity {
-            rules.extend(backends.iter().map(|backend| {
+            for backend in backends {
                 let comment = comment(backend);
                 let endpoint_chain = names::endpoint(self.name, backend);
                 let seconds = affinity.as_secs();
-                format!("{comment} -m recent --name {endpoint_chain} --rcheck --seconds {seconds} --reap -j {endpoint_chain}")
-            }));
+                let is_recent =
+                    format!("-m recent --name {endpoint_chain} --rcheck --seconds {seconds} --reap");
+                rules.push(format!("{comment} {is_recent} -j {endpoint_chain}"));
+            }
         }
+
         for (index, backend) in backends.iter().enumerate() {
             let comment = comment(backend);
             let endpoint_chain = names::endpoint(self.name, backend);
@@ -320,6 +330,7 @@ impl Builder<'_> {
             Some(_) => format!("-m recent --name {} --set ", names::endpoint(self.name, backend)),
             None => String::new(),
         };
+
         vec![
             // Hairpin: a pod that reaches itself must not see its own address as the source.
             format!("{comment} -s {address} -j KUBE-MARK-MASQ"),
@@ -338,6 +349,7 @@ impl Builder<'_> {
         };
         let comment = self.comment(what);
         let to = destination_match(frontend);
+
         let is_external = access.frontend_type != FrontendType::ClusterIp;
         let refused = if is_external { SharedChain::ExternalRefused } else { SharedChain::Refused };
         let local_match = match frontend {
@@ -356,6 +368,7 @@ impl Builder<'_> {
                 return;
             }
         }
+
         let target = match (is_external, access.local_only) {
             (false, false) => self.chain("KUBE-SVC-"),
             (false, true) => self.chain("KUBE-SVL-"),
@@ -380,10 +393,16 @@ impl Builder<'_> {
         let comment = self.comment("loadbalancer IP");
         let rules = access.sources.iter().map(|network| format!("{comment} -s {network} -j {external}"));
         self.part.own.insert(chain.clone(), rules.collect());
+
         let comment = format!("-m comment --comment \"{} traffic not accepted by {chain}\"", self.name);
         self.add_shared_rule(SharedChain::Firewall, format!("{comment} {to} -j DROP"));
         chain
     }
+}
+
+/// Whether this is a ClusterIP with traffic policy Local.
+fn is_local_cluster_ip(access: &Access) -> bool {
+    access.frontend_type == FrontendType::ClusterIp && access.local_only
 }
 
 fn comment(name: &PortName, what: &str) -> String {

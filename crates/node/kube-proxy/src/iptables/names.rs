@@ -1,5 +1,5 @@
-//! Chain names as upstream computes them, so that tools find a Service's chain: the first 16 base32 characters of a
-//! SHA-256.
+//! Chain names as upstream's `portProtoHash` and `servicePortEndpointChainName` compute them, so that tools find a Service's
+//! chain: the first 16 base32 characters of a SHA-256.
 
 use sha2::{Digest, Sha256};
 

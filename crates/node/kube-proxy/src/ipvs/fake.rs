@@ -35,7 +35,7 @@ fn refuse(change: &Change) -> IpvsError {
     IpvsError::Refused { change: change.to_string(), error: io::ErrorKind::AlreadyExists.into() }
 }
 
-fn make(services: &mut Services, change: &Change) -> Option<()> {
+fn apply_change(services: &mut Services, change: &Change) -> Option<()> {
     match change {
         Change::AddService(service, scheduling) => {
             let held = ServiceState { scheduling: scheduling.clone(), destinations: BTreeMap::new() };
@@ -90,7 +90,7 @@ impl Ipvs for Fake {
     async fn change(&self, changes: Vec<Change>) -> Result<(), IpvsError> {
         self.with(|state| {
             for change in changes {
-                make(&mut state.services, &change).ok_or_else(|| refuse(&change))?;
+                apply_change(&mut state.services, &change).ok_or_else(|| refuse(&change))?;
                 state.changes.push(change);
             }
             Ok(())

@@ -45,6 +45,7 @@ impl Table {
         for (name, change) in changes {
             let old = change.old.as_ref().unwrap_or(&none);
             let new = change.new.as_ref().unwrap_or(&none);
+
             for frontend in old.frontends.keys().filter(|frontend| !new.frontends.contains_key(*frontend)) {
                 touched.insert(*frontend);
                 if let Some(claims) = self.claims.get_mut(frontend) {
@@ -54,6 +55,7 @@ impl Table {
                     }
                 }
             }
+
             for (frontend, access) in &new.frontends {
                 touched.insert(*frontend);
                 let target = self.target_of(new, access);
@@ -71,6 +73,7 @@ impl Table {
             ([], frontend_type) if frontend_type != FrontendType::ClusterIp => &plan.cluster,
             (backends, _) => backends,
         };
+
         Target {
             scheduling: Scheduling { scheduler: self.scheduler.clone(), persistence },
             backends: backends
@@ -86,14 +89,16 @@ impl Table {
 
     /// The desired state of a virtual service. Node ports are served on `node_addresses`.
     pub fn wanted(&self, service: &VirtualService, node_addresses: &BTreeSet<Ipv4Addr>) -> Option<&Target> {
-        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
-            .into_iter()
-            .find(|protocol| protocol.number() == service.protocol)?;
-        let node_port = || {
-            let frontend = Frontend::NodePort(protocol, service.port);
-            node_addresses.contains(&service.address).then(|| self.target(&frontend)).flatten()
-        };
-        self.target(&Frontend::Address(service.address.into(), protocol, service.port)).or_else(node_port)
+        let protocol = Protocol::from_number(service.protocol)?;
+        if let Some(target) = self.target(&Frontend::Address(service.address.into(), protocol, service.port))
+        {
+            return Some(target);
+        }
+
+        if !node_addresses.contains(&service.address) {
+            return None;
+        }
+        self.target(&Frontend::NodePort(protocol, service.port))
     }
 
     /// Whether an address is a Service's.
@@ -117,19 +122,14 @@ pub fn virtual_services(
     for frontend in frontends {
         match *frontend {
             Frontend::Address(address, protocol, port) => {
-                services.extend(ipv4(address).map(|address| VirtualService {
-                    address,
-                    protocol: protocol.number(),
-                    port,
-                }));
+                if let Some(address) = ipv4(address) {
+                    services.insert(VirtualService { address, protocol: protocol.number(), port });
+                }
             }
             Frontend::NodePort(protocol, port) => {
-                let at = |address: &Ipv4Addr| VirtualService {
-                    address: *address,
-                    protocol: protocol.number(),
-                    port,
-                };
-                services.extend(node_addresses.iter().map(at));
+                for &address in node_addresses {
+                    services.insert(VirtualService { address, protocol: protocol.number(), port });
+                }
             }
         }
     }
@@ -142,11 +142,10 @@ pub fn difference(
     actual: Option<&ServiceState>,
     desired: Option<&Target>,
 ) -> Vec<Change> {
-    let (actual, desired) = match (actual, desired) {
-        (None, None) => return Vec::new(),
-        (Some(_), None) => return vec![Change::RemoveService(service)],
-        (actual, Some(desired)) => (actual, desired),
+    let Some(desired) = desired else {
+        return if actual.is_some() { vec![Change::RemoveService(service)] } else { Vec::new() };
     };
+
     let mut changes = Vec::new();
     match actual {
         None => changes.push(Change::AddService(service, desired.scheduling.clone())),
@@ -155,6 +154,7 @@ pub fn difference(
         }
         Some(_) => {}
     }
+
     let none = BTreeMap::new();
     let destinations = actual.map_or(&none, |actual| &actual.destinations);
     for backend in &desired.backends {
@@ -166,13 +166,14 @@ pub fn difference(
             Some(_) => {}
         }
     }
+
     for (destination, load) in destinations.iter().filter(|(to, _)| !desired.backends.contains(*to)) {
-        // Graceful termination: existing connections finish, new ones go elsewhere. UDP flows never finish.
+        // As in upstream's `GracefulDeleteRS`, existing connections finish and new ones go elsewhere. UDP flows never finish.
         let is_draining = service.protocol != Protocol::Udp.number() && load.connections > 0;
-        match (is_draining, load.weight) {
-            (false, _) => changes.push(Change::RemoveDestination(service, *destination)),
-            (true, 0) => {}
-            (true, _) => changes.push(Change::SetDestination(service, *destination, 0)),
+        if !is_draining {
+            changes.push(Change::RemoveDestination(service, *destination));
+        } else if load.weight != 0 {
+            changes.push(Change::SetDestination(service, *destination, 0));
         }
     }
     changes

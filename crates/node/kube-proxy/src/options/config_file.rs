@@ -117,7 +117,10 @@ fn unless_empty<'de, D: Deserializer<'de>, T>(
     parse: impl Fn(&str) -> Result<T>,
 ) -> Result<Option<T>, D::Error> {
     let text = String::deserialize(input)?;
-    (!text.is_empty()).then(|| parse(&text).map_err(D::Error::custom)).transpose()
+    if text.is_empty() {
+        return Ok(None);
+    }
+    parse(&text).map(Some).map_err(D::Error::custom)
 }
 
 fn optional_healthz_address<'de, D: Deserializer<'de>>(input: D) -> Result<Option<SocketAddr>, D::Error> {

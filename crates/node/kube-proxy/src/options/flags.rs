@@ -55,19 +55,20 @@ pub struct KubeProxyFlags {
 impl KubeProxyFlags {
     /// Overrides the flags with the file of `--config`, and returns the settings.
     pub fn merge(&mut self) -> Result<ProxySettings> {
-        let file = self.shared.file()?;
-        let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
+        let file = self.shared.read_file()?;
         let kubeconfig =
             file.client_connection.kubeconfig.clone().filter(|path| !path.as_os_str().is_empty());
         self.kubeconfig = file_or_flag("kubeconfig", &self.kubeconfig, &kubeconfig);
-        // A DaemonSet's pods share the file, and differ in this flag.
+        // As in upstream's `processHostnameOverrideFlag`, this flag wins: a DaemonSet's pods share the file, and differ in it.
         self.hostname_override =
-            self.hostname_override.as_ref().and_then(non_empty).or(non_empty(&file.hostname_override));
+            self.hostname_override.as_deref().and_then(non_empty).or(non_empty(&file.hostname_override));
         self.cluster_cidr = file_or_flag("cluster-cidr", &self.cluster_cidr, &non_empty(&file.cluster_cidr));
+
         let oom_score_adj = file_or_flag("oom-score-adj", &self.oom_score_adj, &file.oom_score_adj);
         if oom_score_adj.is_some_and(|score| !(-1000..=1000).contains(&score)) {
             bail!("--oom-score-adj, oomScoreAdj: must be between -1000 and 1000");
         }
+
         let mut settings = ProxySettings { oom_score_adj, ..self.shared.settings(&file)? };
         settings.expose_health_check();
         Ok(settings)
@@ -85,35 +86,38 @@ pub struct KubeProxyArgs {
 impl KubeProxyArgs {
     /// The settings of the agent's kube-proxy. Fields that the agent sets itself are refused.
     pub fn settings(&self) -> Result<ProxySettings> {
-        let read = || -> Result<ProxySettings> {
-            let (flags, warnings) =
-                PROGRAM.parse_args::<SharedFlags>(&self.kube_proxy_arg).map_err(anyhow::Error::msg)?;
-            for warning in &warnings {
-                tracing::warn!("--kube-proxy-arg: {warning}");
+        self.parse_settings().context("--kube-proxy-arg")
+    }
+
+    fn parse_settings(&self) -> Result<ProxySettings> {
+        let (flags, warnings) =
+            PROGRAM.parse_args::<SharedFlags>(&self.kube_proxy_arg).map_err(anyhow::Error::msg)?;
+        for warning in &warnings {
+            tracing::warn!("--kube-proxy-arg: {warning}");
+        }
+        extend_log_filter(&PROGRAM.log_directives(&self.kube_proxy_arg));
+
+        let file = flags.read_file()?;
+        let has_kubeconfig =
+            file.client_connection.kubeconfig.as_ref().is_some_and(|path| !path.as_os_str().is_empty());
+        for (field, is_set, remedy) in [
+            ("clientConnection.kubeconfig", has_kubeconfig, "--server and --token"),
+            ("hostnameOverride", !file.hostname_override.is_empty(), "--node-name"),
+            ("clusterCIDR", !file.cluster_cidr.is_empty(), "--cluster-cidr"),
+            ("oomScoreAdj", file.oom_score_adj.is_some(), "--kubelet-arg oom-score-adj=SCORE"),
+        ] {
+            if is_set {
+                bail!("{field}: only supported by a standalone kube-proxy: use {remedy}");
             }
-            extend_log_filter(&PROGRAM.log_directives(&self.kube_proxy_arg));
-            let file = flags.file()?;
-            let has_kubeconfig =
-                file.client_connection.kubeconfig.as_ref().is_some_and(|path| !path.as_os_str().is_empty());
-            for (field, is_set, remedy) in [
-                ("clientConnection.kubeconfig", has_kubeconfig, "--server and --token"),
-                ("hostnameOverride", !file.hostname_override.is_empty(), "--node-name"),
-                ("clusterCIDR", !file.cluster_cidr.is_empty(), "--cluster-cidr"),
-                ("oomScoreAdj", file.oom_score_adj.is_some(), "--kubelet-arg oom-score-adj=SCORE"),
-            ] {
-                if is_set {
-                    bail!("{field}: only supported by a standalone kube-proxy: use {remedy}");
-                }
-            }
-            let mut settings = flags.settings(&file)?;
-            // As in k3s. A file means what it does to the stock kube-proxy, whose nftables mode leaves loopback out.
-            if flags.iptables_localhost_nodeports.is_none() && flags.config.is_none() {
-                settings.serves_localhost =
-                    settings.mode == ProxyMode::Nftables && settings.node_port_addresses.is_empty();
-            }
-            Ok(settings)
-        };
-        read().context("--kube-proxy-arg")
+        }
+
+        let mut settings = flags.settings(&file)?;
+        // As in k3s. A file keeps the meaning that it has upstream, where nftables mode leaves loopback out.
+        if flags.iptables_localhost_nodeports.is_none() && flags.config.is_none() {
+            settings.serves_localhost =
+                settings.mode == ProxyMode::Nftables && settings.node_port_addresses.is_empty();
+        }
+        Ok(settings)
     }
 }
 
@@ -182,7 +186,7 @@ struct SharedFlags {
 
 impl SharedFlags {
     /// Reads the file of `--config`, and applies its `logging.verbosity`.
-    fn file(&self) -> Result<KubeProxyConfiguration> {
+    fn read_file(&self) -> Result<KubeProxyConfiguration> {
         let file = self.config.as_deref().map(KubeProxyConfiguration::read).transpose()?.unwrap_or_default();
         extend_log_filter(&PROGRAM.log_directives(&[format!("v={}", file.logging.verbosity)]));
         Ok(file)
@@ -196,18 +200,21 @@ impl SharedFlags {
             Some(_) => file.iptables.masquerade_all,
             None => file.iptables.masquerade_all.max(file.nftables.masquerade_all),
         };
+
         let node_port_addresses =
             file_or_flag("nodeport-addresses", &self.nodeport_addresses, &file.node_port_addresses)
                 .unwrap_or_default();
         if node_port_addresses.len() > 1 && node_port_addresses.contains(&NodePortAddress::Primary) {
             bail!("--nodeport-addresses, nodePortAddresses: \"primary\" cannot be combined with CIDRs");
         }
+
         let serves_localhost = self.iptables_localhost_nodeports.unwrap_or_default();
         if serves_localhost && mode != ProxyMode::Nftables {
             bail!(
                 "--iptables-localhost-nodeports: only --proxy-mode nftables serves node ports on localhost"
             );
         }
+
         let listen = |name, flag, field: Option<SocketAddr>| {
             file_or_flag(name, flag, &field.map(Listen::On)).unwrap_or(Listen::Loopback)
         };
@@ -231,11 +238,12 @@ impl SharedFlags {
         })
     }
 
-    /// As upstream, an empty scheduler and a period of zero select the defaults.
+    /// As upstream, an empty scheduler and a period of zero select the defaults (see `SetDefaults_KubeProxyConfiguration` for the period).
     fn ipvs(&self, KubeProxyConfiguration { ipvs: file, .. }: &KubeProxyConfiguration) -> ipvs::Settings {
         let default = ipvs::Settings::default();
         let scheduler = file_or_flag("ipvs-scheduler", &self.ipvs_scheduler, &file.scheduler);
         let period = file_or_flag("ipvs-sync-period", &self.ipvs_sync_period, &file.sync_period);
+
         ipvs::Settings {
             scheduler: scheduler.filter(|name| !name.is_empty()).unwrap_or(default.scheduler),
             sync_period: period.filter(|period| !period.is_zero()).unwrap_or(default.sync_period),
@@ -247,38 +255,37 @@ impl SharedFlags {
     }
 
     fn conntrack(&self, file: &Conntrack) -> tuning::ConntrackSettings {
-        let timeout = |name, flag, field| file_or_flag::<Duration>(name, flag, field).unwrap_or_default();
         let close_wait = file_or_flag(
             "conntrack-tcp-timeout-close-wait",
             &self.conntrack_tcp_timeout_close_wait,
             &file.tcp_close_wait_timeout,
         );
+        let max_per_core =
+            file_or_flag("conntrack-max-per-core", &self.conntrack_max_per_core, &file.max_per_core);
+        let min = file_or_flag("conntrack-min", &self.conntrack_min, &file.min);
+        let be_liberal =
+            file_or_flag("conntrack-tcp-be-liberal", &self.conntrack_tcp_be_liberal, &file.tcp_be_liberal);
+        let established = file_or_flag(
+            "conntrack-tcp-timeout-established",
+            &self.conntrack_tcp_timeout_established,
+            &file.tcp_established_timeout,
+        );
+        let udp = file_or_flag("conntrack-udp-timeout", &self.conntrack_udp_timeout, &file.udp_timeout);
+        let udp_stream = file_or_flag(
+            "conntrack-udp-timeout-stream",
+            &self.conntrack_udp_timeout_stream,
+            &file.udp_stream_timeout,
+        );
+
+        let default = tuning::ConntrackSettings::default();
         tuning::ConntrackSettings {
-            max_per_core: file_or_flag(
-                "conntrack-max-per-core",
-                &self.conntrack_max_per_core,
-                &file.max_per_core,
-            ),
-            min: file_or_flag("conntrack-min", &self.conntrack_min, &file.min),
-            tcp_be_liberal: file_or_flag(
-                "conntrack-tcp-be-liberal",
-                &self.conntrack_tcp_be_liberal,
-                &file.tcp_be_liberal,
-            )
-            .unwrap_or_default(),
-            tcp_established: file_or_flag(
-                "conntrack-tcp-timeout-established",
-                &self.conntrack_tcp_timeout_established,
-                &file.tcp_established_timeout,
-            )
-            .unwrap_or(tuning::ConntrackSettings::default().tcp_established),
-            tcp_close_wait: close_wait.unwrap_or(tuning::ConntrackSettings::default().tcp_close_wait),
-            udp: timeout("conntrack-udp-timeout", &self.conntrack_udp_timeout, &file.udp_timeout),
-            udp_stream: timeout(
-                "conntrack-udp-timeout-stream",
-                &self.conntrack_udp_timeout_stream,
-                &file.udp_stream_timeout,
-            ),
+            max_per_core,
+            min,
+            tcp_be_liberal: be_liberal.unwrap_or(default.tcp_be_liberal),
+            tcp_established: established.unwrap_or(default.tcp_established),
+            tcp_close_wait: close_wait.unwrap_or(default.tcp_close_wait),
+            udp: udp.unwrap_or(default.udp),
+            udp_stream: udp_stream.unwrap_or(default.udp_stream),
         }
     }
 }
@@ -289,6 +296,10 @@ fn file_or_flag<T: Clone + PartialEq>(name: &str, flag: &Option<T>, field: &Opti
         tracing::warn!("--{name} has no effect: the file of --config overrides it");
     }
     field.as_ref().or(flag.as_ref()).cloned()
+}
+
+fn non_empty(text: &str) -> Option<String> {
+    if text.is_empty() { None } else { Some(text.to_owned()) }
 }
 
 fn parse_listen_address(text: &str, default_port: u16) -> Result<Listen> {

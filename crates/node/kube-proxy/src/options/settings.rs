@@ -52,9 +52,12 @@ impl ProxySettings {
     /// Completes `config`, and starts the HTTP servers. If `node_ips` is empty and node ports are restricted to the primary
     /// addresses, it waits until the Node has some.
     pub async fn start(self, config: &mut Config, node_ips: &[IpAddr], context: &Context) -> Result<()> {
-        if let Some(Err(error)) = self.oom_score_adj.map(host::tunables::set_oom_score_adj) {
+        if let Some(score) = self.oom_score_adj
+            && let Err(error) = host::tunables::set_oom_score_adj(score)
+        {
             tracing::warn!(%error, "failed to apply oomScoreAdj");
         }
+
         match self.healthz {
             Listen::Loopback => config.health.serve(None, context),
             Listen::On(address) => {
@@ -62,6 +65,7 @@ impl ProxySettings {
             }
             Listen::Disabled => {}
         }
+
         let metrics = match self.metrics {
             Listen::Loopback => Some(SocketAddr::from((Ipv4Addr::LOCALHOST, STATUS_PORT))),
             Listen::On(address) => Some(address),
@@ -75,13 +79,15 @@ impl ProxySettings {
             Some(address) => status::serve_metrics(crate::http::bind_reserved(address), self.mode, context),
             None => {}
         }
+
         let mut networks = Vec::new();
         for entry in &self.node_port_addresses {
             match entry {
                 NodePortAddress::Cidr(network) => networks.push(*network),
                 NodePortAddress::Primary if node_ips.is_empty() => {
-                    let waiting =
-                        context.shutdown.run_until_cancelled(primary_addresses(context, &config.node_name));
+                    let waiting = context
+                        .shutdown
+                        .run_until_cancelled(wait_for_primary_addresses(context, &config.node_name));
                     let addresses =
                         waiting.await.context("stopped while waiting for the Node's addresses")?;
                     networks.extend(addresses.into_iter().map(IpNet::from));
@@ -89,6 +95,7 @@ impl ProxySettings {
                 NodePortAddress::Primary => networks.extend(node_ips.iter().copied().map(IpNet::from)),
             }
         }
+
         config.ranges.node_port_addresses = IpNet::aggregate(&networks);
         config.ranges.serves_localhost = self.serves_localhost;
         config.ranges.masquerade_all = self.masquerade_all;
@@ -103,21 +110,29 @@ async fn bind(flag: &str, address: SocketAddr) -> Result<Listener> {
     transport::reservation::bind(address).await.with_context(|| format!("{flag}: cannot listen on {address}"))
 }
 
-/// The Node's first address of each family, internal ones before external ones. Never empty.
-async fn primary_addresses(context: &Context, name: &str) -> Vec<IpAddr> {
+/// The Node's first address of each family, internal ones before external ones.
+fn primary_addresses(node: Node) -> Vec<IpAddr> {
+    let listed = node.status.and_then(|status| status.addresses).unwrap_or_default();
+    let internal = listed.iter().filter(|entry| entry.type_ == "InternalIP");
+    let external = listed.iter().filter(|entry| entry.type_ == "ExternalIP");
+    let ordered: Vec<IpAddr> =
+        internal.chain(external).filter_map(|entry| entry.address.parse().ok()).collect();
+
+    let ipv4 = ordered.iter().copied().find(IpAddr::is_ipv4);
+    let ipv6 = ordered.iter().copied().find(IpAddr::is_ipv6);
+    ipv4.into_iter().chain(ipv6).collect()
+}
+
+/// The result is never empty.
+async fn wait_for_primary_addresses(context: &Context, name: &str) -> Vec<IpAddr> {
     let api = Api::<Node>::all(context.client.clone());
     let mut backoff = NODE_BACKOFF;
     loop {
         match api.get(name).await {
             Ok(node) => {
-                let all = node.status.and_then(|status| status.addresses).unwrap_or_default();
-                let of_type = |kind: &'static str| all.iter().filter(move |address| address.type_ == kind);
-                let ordered = of_type("InternalIP").chain(of_type("ExternalIP"));
-                let ordered: Vec<IpAddr> =
-                    ordered.filter_map(|address| address.address.parse().ok()).collect();
-                let first = |ipv4: bool| ordered.iter().copied().find(|address| address.is_ipv4() == ipv4);
-                if !ordered.is_empty() {
-                    return [true, false].into_iter().filter_map(first).collect();
+                let addresses = primary_addresses(node);
+                if !addresses.is_empty() {
+                    return addresses;
                 }
                 tracing::warn!(node = name, "nodePortAddresses: the Node has no address yet; retrying");
             }

@@ -36,13 +36,14 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
         return ServicePlan::default();
     };
     // Of two addresses the first may be the other family's.
-    let addresses = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-    let Some(address) = addresses.into_iter().find_map(|address| node.family.parse_address(address)) else {
+    let mut cluster_ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
+    let Some(address) = cluster_ips.find_map(|text| node.family.parse_address(text)) else {
         return ServicePlan::default();
     };
     if node.served_locally.contains(&address) || is_skipped(&service.metadata) {
         return ServicePlan::default();
     }
+
     let slices: Vec<&EndpointSlice> = slices
         .iter()
         .map(Deref::deref)
@@ -50,6 +51,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
         .collect();
     let balancers = load_balancer_ips(service, node.family);
     let sources = source_ranges(service, node.family);
+
     let mut ports = BTreeMap::new();
     for port in spec.ports.as_deref().unwrap_or_default() {
         let Some(protocol) = Protocol::parse(port.protocol.as_deref()) else { continue };
@@ -59,6 +61,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
             port: port.name.clone().unwrap_or_default(),
             protocol,
         };
+
         let backends = Backends::of(&slices, &name.port, protocol, node);
         let mut draining = backends.serving;
         let cluster = backends.hinted.preferred().unwrap_or_else(|| backends.cluster.chosen());
@@ -66,6 +69,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
         for backend in cluster.iter().chain(&local) {
             draining.remove(backend);
         }
+
         let plan = PortPlan {
             frontends: frontends(spec, address, &balancers, &sources, port, protocol),
             cluster,
@@ -75,6 +79,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
         };
         ports.insert(name, plan);
     }
+
     ServicePlan { ports, health: health_check(spec, &slices, &node.name) }
 }
 
@@ -94,31 +99,37 @@ fn frontends(
     port: &ServicePort,
     protocol: Protocol,
 ) -> BTreeMap<Frontend, Access> {
-    let local = |policy: &Option<String>| policy.as_deref() == Some("Local");
-    let access = |frontend_type, local_only| Access { frontend_type, local_only, sources: Vec::new() };
-    let external = local(&spec.external_traffic_policy);
+    let external = Access {
+        frontend_type: FrontendType::External,
+        local_only: spec.external_traffic_policy.as_deref() == Some("Local"),
+        sources: Vec::new(),
+    };
+
     let mut frontends = BTreeMap::new();
     if let Some(number) = valid_port(port.node_port) {
-        frontends.insert(Frontend::NodePort(protocol, number), access(FrontendType::External, external));
+        frontends.insert(Frontend::NodePort(protocol, number), external.clone());
     }
+
     let Some(number) = valid_port(Some(port.port)) else { return frontends };
     for balancer in balancers {
-        let access = Access { sources: sources.to_vec(), ..access(FrontendType::LoadBalancer, external) };
+        let access =
+            Access { frontend_type: FrontendType::LoadBalancer, sources: sources.to_vec(), ..external };
         frontends.insert(Frontend::Address(*balancer, protocol, number), access);
     }
-    let external_ips = spec.external_ips.as_deref().unwrap_or_default();
-    for external_ip in
-        external_ips.iter().filter_map(|external_ip| IpFamily::of(address).parse_address(external_ip))
-    {
+
+    for text in spec.external_ips.iter().flatten() {
+        let Some(external_ip) = IpFamily::of(address).parse_address(text) else { continue };
         // Listing a load balancer's address as an external IP too does not lift its source ranges.
         if sources.is_empty() || !balancers.contains(&external_ip) {
-            frontends.insert(
-                Frontend::Address(external_ip, protocol, number),
-                access(FrontendType::External, external),
-            );
+            frontends.insert(Frontend::Address(external_ip, protocol, number), external.clone());
         }
     }
-    let internal = access(FrontendType::ClusterIp, local(&spec.internal_traffic_policy));
+
+    let internal = Access {
+        frontend_type: FrontendType::ClusterIp,
+        local_only: spec.internal_traffic_policy.as_deref() == Some("Local"),
+        sources: Vec::new(),
+    };
     frontends.insert(Frontend::Address(address, protocol, number), internal);
     frontends
 }
@@ -139,25 +150,33 @@ fn affinity_timeout(spec: &ServiceSpec) -> Option<Duration> {
     if spec.session_affinity.as_deref() != Some("ClientIP") {
         return None;
     }
+
     let config = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
     let seconds = config.and_then(|config| config.timeout_seconds).unwrap_or(DEFAULT_AFFINITY_SECONDS);
     Some(Duration::from_secs(u64::try_from(seconds).unwrap_or(0).max(1)))
 }
 
 fn health_check(spec: &ServiceSpec, slices: &[&EndpointSlice], node: &str) -> Option<HealthCheck> {
-    let local = spec.type_.as_deref() == Some("LoadBalancer")
-        && spec.external_traffic_policy.as_deref() == Some("Local");
-    let port = valid_port(spec.health_check_node_port).filter(|_| local)?;
-    // Endpoints without a port get no traffic, so they must not attract any.
-    let has_port =
-        |slice: &&&EndpointSlice| slice.ports.iter().flatten().any(|port| valid_port(port.port).is_some());
-    let endpoints =
-        slices.iter().filter(has_port).flat_map(|slice| slice.endpoints.as_deref().unwrap_or_default());
-    let ready_here = endpoints.filter(|endpoint| {
-        is_on_node(endpoint, node) && matches!(endpoint_state(endpoint), EndpointState::Ready)
-    });
-    let addresses: BTreeSet<&String> =
-        ready_here.filter_map(|endpoint| endpoint.addresses.first()).collect_btree();
+    if spec.type_.as_deref() != Some("LoadBalancer")
+        || spec.external_traffic_policy.as_deref() != Some("Local")
+    {
+        return None;
+    }
+    let port = valid_port(spec.health_check_node_port)?;
+
+    // As in upstream's `LocalReadyEndpoints`, an address counts once, however many slices or ports it has.
+    let mut addresses: BTreeSet<&String> = BTreeSet::new();
+    for slice in slices {
+        // Endpoints without a port get no traffic, so they must not attract any.
+        if !slice.ports.iter().flatten().any(|port| valid_port(port.port).is_some()) {
+            continue;
+        }
+        for endpoint in slice.endpoints.iter().flatten() {
+            if is_on_node(endpoint, node) && matches!(endpoint_state(endpoint), EndpointState::Ready) {
+                addresses.extend(endpoint.addresses.first());
+            }
+        }
+    }
     Some(HealthCheck { port, endpoints: addresses.len() })
 }
 
@@ -172,7 +191,17 @@ struct BackendPool {
 }
 
 impl BackendPool {
-    /// Ready endpoints; if there is none, those that still serve while they terminate (KEP-1669).
+    fn add(&mut self, backend: Backend, state: EndpointState) {
+        let set = match state {
+            EndpointState::Ready => &mut self.ready,
+            EndpointState::ServingWhileTerminating => &mut self.terminating,
+            EndpointState::Unusable => return,
+        };
+        set.insert(backend);
+    }
+
+    /// Ready endpoints. Without any, upstream's `CategorizeEndpoints` falls back to those that still serve while they terminate,
+    /// so that a rolling update drops no traffic (KEP-1669).
     fn chosen(self) -> Vec<Backend> {
         let chosen = if self.ready.is_empty() { self.terminating } else { self.ready };
         chosen.into_iter().collect()
@@ -194,31 +223,28 @@ impl Backends {
         for slice in slices {
             let Some(number) = port_number(slice, port, protocol) else { continue };
             for endpoint in slice.endpoints.as_deref().unwrap_or_default() {
-                let Some(address) =
-                    endpoint.addresses.first().and_then(|address| node.family.parse_address(address))
-                else {
-                    continue;
-                };
-                backends.add((address, number), endpoint_state(endpoint), is_on_node(endpoint, &node.name));
-                if protocol == Protocol::Udp && is_serving(endpoint) {
-                    backends.serving.insert((address, number));
-                }
-                if matches!(endpoint_state(endpoint), EndpointState::Ready) {
-                    backends.hinted.add((address, number), endpoint, node);
+                if let Some(text) = endpoint.addresses.first()
+                    && let Some(address) = node.family.parse_address(text)
+                {
+                    backends.add((address, number), endpoint, protocol, node);
                 }
             }
         }
         backends
     }
 
-    fn add(&mut self, backend: Backend, state: EndpointState, local: bool) {
-        let pools = [Some(&mut self.cluster), local.then_some(&mut self.local)];
-        for pool in pools.into_iter().flatten() {
-            match state {
-                EndpointState::Ready => pool.ready.insert(backend),
-                EndpointState::ServingWhileTerminating => pool.terminating.insert(backend),
-                EndpointState::Unusable => false,
-            };
+    fn add(&mut self, backend: Backend, endpoint: &Endpoint, protocol: Protocol, node: &Node) {
+        let state = endpoint_state(endpoint);
+        self.cluster.add(backend, state);
+        if is_on_node(endpoint, &node.name) {
+            self.local.add(backend, state);
+        }
+
+        if protocol == Protocol::Udp && is_serving(endpoint) {
+            self.serving.insert(backend);
+        }
+        if matches!(state, EndpointState::Ready) {
+            self.hinted.add(backend, endpoint, node);
         }
     }
 }
@@ -244,10 +270,13 @@ fn endpoint_state(endpoint: &Endpoint) -> EndpointState {
     let conditions = endpoint.conditions.as_ref();
     let ready = conditions.and_then(|conditions| conditions.ready).unwrap_or(true);
     let terminating = conditions.and_then(|conditions| conditions.terminating).unwrap_or(false);
-    match (ready, is_serving(endpoint), terminating) {
-        (true, ..) => EndpointState::Ready,
-        (false, true, true) => EndpointState::ServingWhileTerminating,
-        _ => EndpointState::Unusable,
+
+    if ready {
+        EndpointState::Ready
+    } else if terminating && is_serving(endpoint) {
+        EndpointState::ServingWhileTerminating
+    } else {
+        EndpointState::Unusable
     }
 }
 

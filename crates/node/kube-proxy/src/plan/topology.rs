@@ -39,7 +39,7 @@ impl HintedBackends {
         self.zone.add(backend, zones.map(|hint| &hint.name), node.zone.as_ref());
     }
 
-    /// The backends of the closest usable level, or `None` if hints do not apply.
+    /// The backends of the closest usable level, or `None` if hints do not apply. Compare upstream's `topologyModeFromHints`.
     pub fn preferred(self) -> Option<Vec<Backend>> {
         let usable = |level: &HintLevel| !level.incomplete && !level.matching.is_empty();
         [self.node, self.zone].into_iter().find(usable).map(|level| level.matching.into_iter().collect())

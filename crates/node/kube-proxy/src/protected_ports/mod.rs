@@ -16,13 +16,21 @@ use crate::node_services::{OwnAddresses, is_reserved_on_localhost};
 use crate::plan::{Frontend, FrontendType, Node, Protocol, ServicePlan};
 use crate::proxier::ProxyMode;
 
+struct ClusterPort {
+    protocol: Protocol,
+    number: u16,
+    /// The component that listens, for messages.
+    user: &'static str,
+}
+
 /// The ports at which machines reach each other, besides the API server's. No flag changes them.
-const CLUSTER_PORTS: [(Protocol, u16, &str); 4] = [
-    (Protocol::Tcp, 2379, "etcd"),
-    (Protocol::Tcp, 2380, "etcd"),
-    (Protocol::Udp, 8472, "the pod network"),
-    (Protocol::Tcp, 10250, "the kubelet"),
+const CLUSTER_PORTS: [ClusterPort; 4] = [
+    ClusterPort { protocol: Protocol::Tcp, number: 2379, user: "etcd" },
+    ClusterPort { protocol: Protocol::Tcp, number: 2380, user: "etcd" },
+    ClusterPort { protocol: Protocol::Udp, number: 8472, user: POD_NETWORK },
+    ClusterPort { protocol: Protocol::Tcp, number: 10250, user: "the kubelet" },
 ];
+const POD_NETWORK: &str = "the pod network";
 const API_SERVER: &str = "the API server";
 const LISTENER: &str = "a part of Skiff";
 /// The most endpoints of API servers that are remembered.
@@ -59,10 +67,13 @@ impl ProtectedPorts {
         if self.api_servers.len() >= MAX_API_SERVERS {
             self.api_servers.clear();
         }
+
         let mut ports = slice.ports.iter().flatten();
         let Some(port) = ports.find_map(|port| u16::try_from(port.port?).ok()) else { return };
         for endpoint in slice.endpoints.iter().flatten() {
-            if let Some(Ok(address)) = endpoint.addresses.first().map(|text| text.parse()) {
+            if let Some(text) = endpoint.addresses.first()
+                && let Ok(address) = text.parse()
+            {
                 self.api_servers.insert(SocketAddr::new(address, port));
             }
         }
@@ -78,12 +89,16 @@ impl ProtectedPorts {
 
         let has_port = |number: u16| spec.ports.iter().flatten().any(|port| port.port == i32::from(number));
         mode == ProxyMode::Ipvs
-            || self.cluster_ports().any(|(_, port, _)| has_port(port))
+            || self.cluster_ports().any(|port| has_port(port.number))
             || self.api_servers.iter().any(|server| has_port(server.port()))
     }
 
-    fn cluster_ports(&self) -> impl Iterator<Item = (Protocol, u16, &'static str)> {
-        let wireguard = self.optional.wireguard.map(|port| (Protocol::Udp, port, "the pod network"));
+    fn cluster_ports(&self) -> impl Iterator<Item = ClusterPort> {
+        let wireguard = self.optional.wireguard.map(|number| ClusterPort {
+            protocol: Protocol::Udp,
+            number,
+            user: POD_NETWORK,
+        });
         CLUSTER_PORTS.into_iter().chain(wireguard)
     }
 
@@ -95,9 +110,8 @@ impl ProtectedPorts {
     }
 
     fn find_cluster_port_user(&self, protocol: Protocol, port: u16) -> Option<&'static str> {
-        self.cluster_ports().find_map(|(known_protocol, known_port, user)| {
-            (known_protocol == protocol && known_port == port).then_some(user)
-        })
+        let known = self.cluster_ports().find(|known| known.protocol == protocol && known.number == port)?;
+        Some(known.user)
     }
 }
 
@@ -161,8 +175,10 @@ impl PortFilter<'_> {
     fn describe_localhost_conflict(&self, frontend: Frontend) -> Option<String> {
         let Frontend::NodePort(protocol, port) = frontend else { return None };
         let address = SocketAddr::from(([127, 0, 0, 1], port));
-        let is_taken = self.serves_localhost && self.ports.listeners.contains(&(protocol, address));
-        is_taken.then(|| self.describe(Frontend::Address(address.ip(), protocol, port), LISTENER))
+        if !self.serves_localhost || !self.ports.listeners.contains(&(protocol, address)) {
+            return None;
+        }
+        Some(self.describe(Frontend::Address(address.ip(), protocol, port), LISTENER))
     }
 
     /// The part of Skiff whose traffic a frontend would get.
@@ -183,11 +199,14 @@ impl PortFilter<'_> {
         if let Some(user) = self.ports.find_cluster_port_user(protocol, port) {
             return Some(user);
         }
+
         let mut servers = self.ports.api_servers.iter().filter(|server| server.port() == port);
         if protocol == Protocol::Tcp && servers.any(|server| self.own.contains(server.ip())) {
             return Some(API_SERVER);
         }
-        self.ports.listeners_on(protocol, port).any(|bound| !bound.is_loopback()).then_some(LISTENER)
+
+        let is_bound = self.ports.listeners_on(protocol, port).any(|bound| !bound.is_loopback());
+        is_bound.then_some(LISTENER)
     }
 
     fn find_address_user(
@@ -238,12 +257,8 @@ impl PortFilter<'_> {
     }
 
     fn is_same_machine(&self, one: IpAddr, other: IpAddr) -> bool {
-        one == other
-            || self
-                .ports
-                .nodes
-                .values()
-                .any(|addresses| addresses.contains(&one) && addresses.contains(&other))
+        let has_both = |addresses: &Vec<IpAddr>| addresses.contains(&one) && addresses.contains(&other);
+        one == other || self.ports.nodes.values().any(has_both)
     }
 
     /// IPVS mode assigns a frontend's address to this node and rejects its other ports. Without the frontend, the traffic
@@ -253,6 +268,7 @@ impl PortFilter<'_> {
         if self.mode != ProxyMode::Ipvs || self.own.contains(address) {
             return false;
         }
+
         match self.ports.nodes.iter().find(|(_, addresses)| addresses.contains(&address)) {
             Some((name, _)) => *name != self.node.name,
             None => address.is_loopback() || (self.is_api_server(address) && !(self.is_local)(address)),

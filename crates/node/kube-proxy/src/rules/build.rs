@@ -81,25 +81,30 @@ impl SharedObject {
     pub fn chain(self, ip: IpFamily) -> Option<(String, Chain)> {
         let (name, rule) = match self {
             Self::Map(_) => return None,
-            Self::Slot(family, slot) => {
-                let map = MapName::Slot(family, slot);
-                (map.to_string(), format!("dnat {} to {} map @{map}", ip.nft(), family.key_expression(ip)))
+            Self::Slot(group, slot) => {
+                let map = MapName::Slot(group, slot);
+                (map.to_string(), format!("dnat {} to {} map @{map}", ip.nft(), group.key_expression(ip)))
             }
-            Self::Pick(family, count) => {
-                let slots = (0..count).map(|slot| format!("{slot} : goto {}", MapName::Slot(family, slot)));
-                let slots = slots.collect::<Vec<_>>().join(", ");
-                (pick_chain_name(family, count), format!("numgen random mod {count} vmap {{ {slots} }}"))
+            Self::Pick(group, count) => {
+                let slots: Vec<_> =
+                    (0..count).map(|slot| format!("{slot} : goto {}", MapName::Slot(group, slot))).collect();
+                (pick_chain_name(group, count), random_pick_rule(&slots))
             }
-            Self::MarkedPick(family, count, marking) => {
-                return Some(marking.chain_before(&pick_chain_name(family, count)));
+            Self::MarkedPick(group, count, marking) => {
+                return Some(marking.chain_before(&pick_chain_name(group, count)));
             }
         };
         Some((name, Chain::plain([rule])))
     }
 }
 
-fn pick_chain_name(family: MapGroup, count: u16) -> String {
-    format!("{}-pick-{count}", family.prefix())
+/// `slots` are the entries of a verdict map, numbered from zero.
+fn random_pick_rule(slots: &[String]) -> String {
+    format!("numgen random mod {} vmap {{ {} }}", slots.len(), slots.join(", "))
+}
+
+fn pick_chain_name(group: MapGroup, count: u16) -> String {
+    format!("{}-pick-{count}", group.prefix())
 }
 
 /// The nftables objects of one port.
@@ -129,7 +134,7 @@ pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
 }
 
 /// An address as part of a chain's or set's name, which cannot contain colons.
-fn in_name(address: IpAddr) -> String {
+fn address_in_name(address: IpAddr) -> String {
     address.to_string().replace(':', "_")
 }
 
@@ -143,11 +148,11 @@ struct SessionAffinity<'a> {
 
 impl SessionAffinity<'_> {
     fn set_name(&self, (address, port): &Backend) -> String {
-        format!("{AFFINITY_SET_PREFIX}{}-{}-{port}", self.identity, in_name(*address))
+        format!("{AFFINITY_SET_PREFIX}{}-{}-{port}", self.identity, address_in_name(*address))
     }
 
     fn chain_name(&self, (address, port): &Backend) -> String {
-        format!("stick-{}-{}-{port}", self.identity, in_name(*address))
+        format!("stick-{}-{}-{port}", self.identity, address_in_name(*address))
     }
 }
 
@@ -170,6 +175,7 @@ impl Fragment {
             }
             return;
         }
+
         self.restrict_sources(name, frontend, access);
         if plan.cluster.is_empty() {
             let set =
@@ -177,22 +183,24 @@ impl Fragment {
             self.elements.insert((set, key), Value::Nothing);
             return;
         }
+
         self.route_to_backends(internal, key, &plan.cluster, Some(Marking::of(access)), sticky);
-        match plan.local.as_slice() {
-            _ if !access.local_only => {}
-            [] => self.set_verdict(external, key, Value::Drop),
-            local => self.route_to_backends(external, key, local, None, sticky),
+        if access.local_only {
+            match plan.local.as_slice() {
+                [] => self.set_verdict(external, key, Value::Drop),
+                local => self.route_to_backends(external, key, local, None, sticky),
+            }
         }
     }
 
-    pub(super) fn set_verdict(&mut self, family: MapGroup, key: Key, verdict: Value) {
-        self.elements.insert((MapName::Frontends(family), key), verdict);
+    pub(super) fn set_verdict(&mut self, group: MapGroup, key: Key, verdict: Value) {
+        self.elements.insert((MapName::Frontends(group), key), verdict);
     }
 
     /// Directs a frontend to one of `backends`.
     fn route_to_backends(
         &mut self,
-        family: MapGroup,
+        group: MapGroup,
         key: Key,
         backends: &[Backend],
         marking: Option<Marking>,
@@ -201,9 +209,9 @@ impl Fragment {
         self.add_hairpins(backends);
         let chain = match sticky {
             Some(sticky) => self.add_affinity_chain(sticky, backends, marking),
-            None => self.add_random_chain(family, key, backends, marking),
+            None => self.add_random_chain(group, key, backends, marking),
         };
-        self.set_verdict(family, key, Value::Goto(chain.into()));
+        self.set_verdict(group, key, Value::Goto(chain.into()));
     }
 
     /// Marks these backends for hairpin masquerading.
@@ -216,7 +224,7 @@ impl Fragment {
     /// A chain that picks one of `backends` from the slot maps.
     fn add_random_chain(
         &mut self,
-        family: MapGroup,
+        group: MapGroup,
         key: Key,
         backends: &[Backend],
         marking: Option<Marking>,
@@ -224,16 +232,16 @@ impl Fragment {
         // A Service has at most a few thousand endpoints; the rest of an absurd number gets no connections.
         let count = u16::try_from(backends.len()).unwrap_or(u16::MAX);
         for (slot, (address, port)) in (0..count).zip(backends) {
-            self.shared
-                .extend([SharedObject::Map(MapName::Slot(family, slot)), SharedObject::Slot(family, slot)]);
-            self.elements.insert((MapName::Slot(family, slot), key), Value::Backend(*address, *port));
+            let map = MapName::Slot(group, slot);
+            self.shared.extend([SharedObject::Map(map), SharedObject::Slot(group, slot)]);
+            self.elements.insert((map, key), Value::Backend(*address, *port));
         }
-        self.shared.insert(SharedObject::Pick(family, count));
-        if let Some(marking) = marking {
-            self.shared.insert(SharedObject::MarkedPick(family, count, marking));
-            return marking.chain_name(&pick_chain_name(family, count));
-        }
-        pick_chain_name(family, count)
+
+        self.shared.insert(SharedObject::Pick(group, count));
+        let name = pick_chain_name(group, count);
+        let Some(marking) = marking else { return name };
+        self.shared.insert(SharedObject::MarkedPick(group, count, marking));
+        marking.chain_name(&name)
     }
 
     /// A chain that sends a client to its previous backend, or picks one. Affinity is shared by all frontends of the
@@ -247,23 +255,27 @@ impl Fragment {
         let SessionAffinity { identity, protocol, timeout, all } = sticky;
         let suffix = if backends == *all { "" } else { "-local" };
         let name = format!("sticky-{identity}{suffix}");
+
         let mut rules = Vec::new();
-        for backend in backends {
+        let mut slots = Vec::new();
+        for (slot, backend) in backends.iter().enumerate() {
             let set = sticky.set_name(backend);
             let chain = sticky.chain_name(backend);
-            let family = IpFamily::of(backend.0);
+            let target = SocketAddr::from(*backend);
+            let family = IpFamily::of(target.ip());
             let ip = family.nft();
             rules.push(format!("{ip} saddr @{set} goto {chain}"));
+            slots.push(format!("{slot} : goto {chain}"));
+
             let remember = format!("update @{set} {{ {ip} saddr timeout {}s }}", timeout.as_secs());
-            let translate = format!("meta l4proto {protocol} dnat {ip} to {}", SocketAddr::from(*backend));
+            let translate = format!("meta l4proto {protocol} dnat {ip} to {target}");
             self.chains.insert(chain, Chain::plain([remember, translate]));
             self.sets.insert(set, format!("{}; size 65536; flags dynamic,timeout", family.nft_type()));
         }
-        let slots = backends.iter().enumerate();
-        let slots = slots.map(|(slot, backend)| format!("{slot} : goto {}", sticky.chain_name(backend)));
-        let slots = slots.collect::<Vec<_>>().join(", ");
-        rules.push(format!("numgen random mod {} vmap {{ {slots} }}", backends.len()));
+
+        rules.push(random_pick_rule(&slots));
         self.chains.insert(name.clone(), Chain::plain(rules));
+
         let Some(marking) = marking else { return name };
         let (marking_name, chain) = marking.chain_before(&name);
         self.chains.insert(marking_name.clone(), chain);
@@ -276,9 +288,10 @@ impl Fragment {
         if access.sources.is_empty() {
             return;
         }
+
         let key = FrontendMaps::of(frontend).key;
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        let chain = format!("sources-{identity}-{}", in_name(address));
+        let chain = format!("sources-{identity}-{}", address_in_name(address));
         let ip = IpFamily::of(address).nft();
         let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
         self.chains.insert(chain.clone(), Chain::plain(allowed.chain(["drop".to_owned()])));
@@ -331,19 +344,26 @@ pub(super) fn egress_only(ranges: &Ranges) -> Ruleset {
     }
 }
 
-/// Maps beside those of the frontends, and chains: their names, hooks and rules.
+/// A chain that exists without any Service.
+pub(super) struct BaseChain<'a> {
+    pub name: &'a str,
+    /// Empty for a chain that only other rules lead to.
+    pub hook: &'a str,
+    pub rules: Vec<String>,
+}
+
+/// A ruleset with the maps of the frontends, the further `maps`, and `chains`.
 pub(super) fn assemble<'a>(
     family: IpFamily,
     maps: impl IntoIterator<Item = MapName>,
-    chains: impl IntoIterator<Item = (&'a str, &'a str, Vec<String>)>,
+    chains: impl IntoIterator<Item = BaseChain<'a>>,
 ) -> Ruleset {
     let mut ruleset = Ruleset { family, ..Ruleset::default() };
     for map in maps.into_iter().chain(MapGroup::ALL.map(MapName::Frontends)) {
-        ruleset
-            .maps
-            .insert(map.to_string(), super::Map { kind: map.kind(family), elements: BTreeMap::new() });
+        let empty = super::Map { kind: map.kind(family), elements: BTreeMap::new() };
+        ruleset.maps.insert(map.to_string(), empty);
     }
-    for (name, hook, rules) in chains {
+    for BaseChain { name, hook, rules } in chains {
         let chain = Chain { hook: hook.to_owned(), ..Chain::plain(rules) };
         ruleset.chains.insert(name.to_owned(), chain);
     }
@@ -366,11 +386,12 @@ fn node_port_destinations(ranges: &Ranges) -> Option<String> {
 pub(super) fn lookup_rules(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String>, Vec<String>) {
     let ip = ranges.family().nft();
     let key = MapGroup::Service.key_expression(ranges.family());
-    let find = |family: MapGroup, matches: &str| {
-        format!("{matches}{} vmap @{}", family.key_expression(ranges.family()), MapName::Frontends(family))
+    let find = |group: MapGroup, matches: &str| {
+        format!("{matches}{} vmap @{}", group.key_expression(ranges.family()), MapName::Frontends(group))
     };
     let restricted = format!("{key} vmap @{}", MapName::Restricted);
     let external = format!("{ip} saddr != {pods} fib saddr type != local ");
+
     let mut outgoing = vec![restricted.clone(), find(MapGroup::Service, "")];
     let mut incoming = vec![restricted, find(MapGroup::ServiceLocal, &external), find(MapGroup::Service, "")];
     if let Some(to_node) = node_port_destinations(ranges) {
@@ -406,16 +427,18 @@ fn anonymous_set(networks: &[IpNet]) -> String {
 
 /// Masquerades pod egress, unless that is turned off.
 pub(super) fn masquerade_egress(ranges @ Ranges { pods, .. }: &Ranges) -> Option<String> {
+    if !ranges.masquerades() {
+        return None;
+    }
+
     let ip = ranges.family().nft();
     let services = service_networks(ranges);
     // These stay on the bridge, where neighbour discovery and the discovery protocols of pods need the real source.
     let on_link = ranges.family().select("{ 224.0.0.0/4, 255.255.255.255 }", "{ fe80::/10, ff00::/8 }");
-    ranges.masquerades().then(|| {
-        format!(
-            "{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {ip} daddr != {on_link} \
-             fib daddr type != local {MASQUERADE}"
-        )
-    })
+    Some(format!(
+        "{ip} saddr {pods} {ip} daddr != {pods} {ip} daddr != {services} {ip} daddr != {on_link} \
+         fib daddr type != local {MASQUERADE}"
+    ))
 }
 
 /// Rejects addresses in the Service CIDRs that this node does not serve.
@@ -432,10 +455,11 @@ fn reject_new(matches: &str) -> [String; 2] {
     ]
 }
 
-fn base_chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6] {
+fn base_chains(ranges: &Ranges) -> [BaseChain<'static>; 6] {
     let family = ranges.family();
     let ip = family.nft();
     let (incoming, outgoing) = lookup_rules(ranges);
+
     // Before the connection is translated back, the original destination says whether it came through a service.
     let through_service = format!("ct status dnat ct original {ip} daddr {}", service_networks(ranges));
     let mut masquerade = vec![
@@ -446,10 +470,12 @@ fn base_chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6
         format!("ct status dnat ct mark and {MARK} == {MARK} {MASQUERADE}"),
     ];
     masquerade.extend(masquerade_egress(ranges));
+
     let refuse_addresses =
         reject_new(&format!("{} @{}", MapGroup::Service.key_expression(family), MapName::Refused));
     let mut refuse_routed = vec![reject_untranslated(ranges)];
     refuse_routed.extend(refuse_addresses.clone());
+
     // Without endpoints nothing is translated, and a program of the node that has the port would get the connection.
     let mut refuse_local = refuse_addresses.to_vec();
     if let Some(to_node) = node_port_destinations(ranges) {
@@ -459,12 +485,13 @@ fn base_chains(ranges: &Ranges) -> [(&'static str, &'static str, Vec<String>); 6
             MapName::RefusedNodePorts
         )));
     }
+
     [
-        ("translate-in", PREROUTING, incoming),
-        ("translate-out", OUTPUT, outgoing),
-        ("masquerade-out", POSTROUTING, masquerade),
-        ("refuse-here", INPUT, refuse_local),
-        ("refuse-forwarded", FORWARD, refuse_routed.clone()),
-        ("refuse-own", FILTER_OUTPUT, refuse_routed),
+        BaseChain { name: "translate-in", hook: PREROUTING, rules: incoming },
+        BaseChain { name: "translate-out", hook: OUTPUT, rules: outgoing },
+        BaseChain { name: "masquerade-out", hook: POSTROUTING, rules: masquerade },
+        BaseChain { name: "refuse-here", hook: INPUT, rules: refuse_local },
+        BaseChain { name: "refuse-forwarded", hook: FORWARD, rules: refuse_routed.clone() },
+        BaseChain { name: "refuse-own", hook: FILTER_OUTPUT, rules: refuse_routed },
     ]
 }

@@ -86,8 +86,8 @@ impl MapName {
             Self::RefusedNodePorts => MapGroup::Node.key_type(ip),
             Self::Held => address.to_owned(),
             Self::Restricted => format!("{} : verdict", MapGroup::Service.key_type(ip)),
-            Self::Frontends(family) => format!("{} : verdict", family.key_type(ip)),
-            Self::Slot(family, _) => format!("{} : {address} . inet_service", family.key_type(ip)),
+            Self::Frontends(group) => format!("{} : verdict", group.key_type(ip)),
+            Self::Slot(group, _) => format!("{} : {address} . inet_service", group.key_type(ip)),
         }
     }
 }
@@ -101,8 +101,8 @@ impl fmt::Display for MapName {
             Self::Restricted => write!(formatter, "restricted"),
             Self::Held => write!(formatter, "held"),
             Self::Served => write!(formatter, "served"),
-            Self::Frontends(family) => write!(formatter, "{}-frontends", family.prefix()),
-            Self::Slot(family, slot) => write!(formatter, "{}-slot-{slot}", family.prefix()),
+            Self::Frontends(group) => write!(formatter, "{}-frontends", group.prefix()),
+            Self::Slot(group, slot) => write!(formatter, "{}-slot-{slot}", group.prefix()),
         }
     }
 }

@@ -31,6 +31,13 @@ struct PreviousState {
     sets: BTreeMap<String, Option<String>>,
 }
 
+/// A chain to create or update.
+struct ChainWrite {
+    name: String,
+    before: Option<Chain>,
+    after: Chain,
+}
+
 impl Ledger {
     /// Without any Service.
     pub fn new(translator: Translator, ranges: &Ranges) -> Self {
@@ -60,6 +67,7 @@ impl Ledger {
             let new = fragment_of(&change.new);
             self.save_previous_state(&mut touched, &old);
             self.save_previous_state(&mut touched, &new);
+
             let owner = Arc::new(name.clone());
             self.release(&owner, old);
             self.claim(&owner, new);
@@ -96,6 +104,7 @@ impl Ledger {
                 }
             }
         }
+
         for shared in fragment.shared {
             let count = self.shared.get_mut(&shared).expect("what is released was claimed");
             *count -= 1;
@@ -103,6 +112,7 @@ impl Ledger {
                 self.shared.remove(&shared);
             }
         }
+
         for name in fragment.chains.keys() {
             self.chains.remove(name);
         }
@@ -128,21 +138,19 @@ impl Ledger {
     pub fn ruleset(&self) -> Ruleset {
         let mut ruleset = self.base.clone();
         for shared in self.shared.keys() {
-            match (shared, shared.chain(self.base.family)) {
-                (_, Some((name, chain))) => {
-                    ruleset.chains.insert(name, chain);
-                }
-                (SharedObject::Map(map), None) => {
-                    let empty = Map { kind: map.kind(self.base.family), elements: BTreeMap::new() };
-                    ruleset.maps.insert(map.to_string(), empty);
-                }
-                (_, None) => {}
+            if let SharedObject::Map(map) = shared {
+                let empty = Map { kind: map.kind(self.base.family), elements: BTreeMap::new() };
+                ruleset.maps.insert(map.to_string(), empty);
+            } else if let Some((name, chain)) = shared.chain(self.base.family) {
+                ruleset.chains.insert(name, chain);
             }
         }
+
         ruleset.chains.extend(self.chains.iter().map(|(name, chain)| (name.clone(), chain.clone())));
         for (name, kind) in &self.sets {
             ruleset.maps.insert(name.clone(), Map { kind: kind.clone(), elements: BTreeMap::new() });
         }
+
         // The elements are sorted by map, so each map's name is formatted only once.
         let mut current: Option<(MapName, BTreeMap<Key, Value>)> = None;
         for ((map, key), claims) in &self.elements {
@@ -150,7 +158,8 @@ impl Ledger {
             if current.as_ref().is_none_or(|(name, _)| name != map) {
                 set_map_elements(&mut ruleset, current.take());
             }
-            current.get_or_insert_with(|| (*map, BTreeMap::new())).1.insert(*key, value.clone());
+            let (_, elements) = current.get_or_insert_with(|| (*map, BTreeMap::new()));
+            elements.insert(*key, value.clone());
         }
         set_map_elements(&mut ruleset, current);
         ruleset
@@ -161,13 +170,16 @@ impl Ledger {
         let mut written = Vec::new();
         let mut unused_chains = Vec::new();
         let mut unused_maps = Vec::new();
+
         for (shared, before) in &touched.shared {
             let is_needed = self.shared.contains_key(shared);
             if is_needed == *before {
                 continue;
             }
             match (shared.chain(self.base.family), shared) {
-                (Some((name, chain)), _) if is_needed => written.push((name, None, chain)),
+                (Some((name, after)), _) if is_needed => {
+                    written.push(ChainWrite { name, before: None, after })
+                }
                 (Some((name, _)), _) => unused_chains.push(name),
                 (None, SharedObject::Map(map)) if is_needed => {
                     transaction.add_map(&map.to_string(), &map.kind(self.base.family))
@@ -176,6 +188,7 @@ impl Ledger {
                 (None, _) => {}
             }
         }
+
         for (name, before) in &touched.sets {
             match (before, self.sets.get(name)) {
                 (None, Some(kind)) => transaction.add_map(name, kind),
@@ -185,18 +198,24 @@ impl Ledger {
         }
         for (name, before) in &touched.chains {
             match (before, self.chains.get(name)) {
-                (before, Some(chain)) => written.push((name.clone(), before.clone(), chain.clone())),
+                (before, Some(chain)) => written.push(ChainWrite {
+                    name: name.clone(),
+                    before: before.clone(),
+                    after: chain.clone(),
+                }),
                 (Some(_), None) => unused_chains.push(name.clone()),
                 (None, None) => {}
             }
         }
+
         // All chains are created before any rule, since rules refer to other chains.
-        for (name, _, chain) in written.iter().filter(|(_, before, _)| before.is_none()) {
-            transaction.add_chain(name, &chain.hook);
+        for chain in written.iter().filter(|chain| chain.before.is_none()) {
+            transaction.add_chain(&chain.name, &chain.after.hook);
         }
-        for (name, before, chain) in &written {
-            transaction.rewrite_chain(name, before.as_ref(), chain);
+        for chain in &written {
+            transaction.rewrite_chain(&chain.name, chain.before.as_ref(), &chain.after);
         }
+
         for (element @ (map, key), before) in &touched.elements {
             transaction.change_element(&map.to_string(), *key, before.clone(), self.value(element));
         }

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::build::{
-    self, FILTER_OUTPUT, FORWARD, FrontendMaps, INPUT, MARK, MASQUERADE, Marking, OUTPUT, POSTROUTING,
-    PREROUTING,
+    self, BaseChain, FILTER_OUTPUT, FORWARD, FrontendMaps, INPUT, MARK, MASQUERADE, Marking, OUTPUT,
+    POSTROUTING, PREROUTING,
 };
 use super::element::MapGroup;
 use super::{Fragment, Key, MapName, Ruleset, Value};
@@ -27,20 +27,21 @@ pub(super) fn fragment(name: &PortName, plan: &PortPlan, own: &BTreeSet<Ipv4Addr
         {
             fragment.elements.insert((MapName::Held, Key::Host(*address)), Value::Nothing);
         }
-        fragment.serve(name, plan, *frontend, access);
+        fragment.add_virtual_service(name, plan, *frontend, access);
     }
     fragment
 }
 
 impl Fragment {
-    fn serve(&mut self, name: &PortName, plan: &PortPlan, frontend: Frontend, access: &Access) {
+    fn add_virtual_service(&mut self, name: &PortName, plan: &PortPlan, frontend: Frontend, access: &Access) {
         let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
         self.restrict_sources(name, frontend, access);
         // Without any backend nothing is served, and so refused.
         if plan.cluster.is_empty() {
             return;
         }
-        let backends = if access.local_only { plan.local.as_slice() } else { &plan.cluster };
+
+        let backends = plan.backends(access);
         if access.frontend_type == FrontendType::ClusterIp && backends.is_empty() {
             // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
             self.set_verdict(internal, key, Value::Drop);
@@ -48,19 +49,20 @@ impl Fragment {
         if internal == MapGroup::Service {
             self.elements.insert((MapName::Served, key), Value::Nothing);
         }
+
         self.add_hairpins(&plan.cluster);
         // Hints can exclude local backends from the cluster-wide ones.
         if access.local_only {
             self.add_hairpins(backends);
         }
+
         if access.frontend_type == FrontendType::ClusterIp {
             return;
         }
         self.set_verdict(internal, key, Value::Goto(Marking::of(access).chain_name(SERVED).into()));
-        match backends {
-            _ if !access.local_only => {}
-            [] => self.set_verdict(external, key, Value::Drop),
-            _ => self.set_verdict(external, key, Value::Goto(SERVED.into())),
+        if access.local_only {
+            let verdict = if backends.is_empty() { Value::Drop } else { Value::Goto(SERVED.into()) };
+            self.set_verdict(external, key, verdict);
         }
     }
 }
@@ -69,6 +71,7 @@ impl Fragment {
 pub(super) fn base(ranges: &Ranges) -> Ruleset {
     let services = build::service_networks(ranges);
     let (incoming, outgoing) = build::lookup_rules(ranges);
+
     let mut masquerade = vec![
         // IPVS has already translated the packet; the original destination shows whether it was a Service.
         format!(
@@ -79,6 +82,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
         format!("ct mark and {MARK} == {MARK} {MASQUERADE}"),
     ];
     masquerade.extend(build::masquerade_egress(ranges));
+
     // Replies to the node's own connections come to such addresses, too: they are not new.
     let unserved = |protocols: &str| {
         format!(
@@ -93,19 +97,28 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
         format!("{} reject", unserved("{ udp, sctp }")),
     ];
     let refuse = vec![build::reject_untranslated(ranges)];
+
     build::assemble(
         ranges.family(),
         [MapName::Hairpin, MapName::Restricted, MapName::Held, MapName::Served],
         [
-            (SERVED, "", Vec::new()),
-            (&Marking::Everyone.chain_name(SERVED), "", vec![Marking::Everyone.rule()]),
-            (&Marking::OwnNode.chain_name(SERVED), "", vec![Marking::OwnNode.rule()]),
-            ("translate-in", PREROUTING, incoming),
-            ("translate-out", OUTPUT, outgoing),
-            ("masquerade-out", POSTROUTING, masquerade),
-            ("refuse-here", INPUT, refuse_here),
-            ("refuse-forwarded", FORWARD, refuse.clone()),
-            ("refuse-own", FILTER_OUTPUT, refuse),
+            BaseChain { name: SERVED, hook: "", rules: Vec::new() },
+            BaseChain {
+                name: &Marking::Everyone.chain_name(SERVED),
+                hook: "",
+                rules: vec![Marking::Everyone.rule()],
+            },
+            BaseChain {
+                name: &Marking::OwnNode.chain_name(SERVED),
+                hook: "",
+                rules: vec![Marking::OwnNode.rule()],
+            },
+            BaseChain { name: "translate-in", hook: PREROUTING, rules: incoming },
+            BaseChain { name: "translate-out", hook: OUTPUT, rules: outgoing },
+            BaseChain { name: "masquerade-out", hook: POSTROUTING, rules: masquerade },
+            BaseChain { name: "refuse-here", hook: INPUT, rules: refuse_here },
+            BaseChain { name: "refuse-forwarded", hook: FORWARD, rules: refuse.clone() },
+            BaseChain { name: "refuse-own", hook: FILTER_OUTPUT, rules: refuse },
         ],
     )
 }

@@ -67,7 +67,8 @@ impl Election {
     /// The other host that has the address, once the servers have had time to introduce themselves.
     pub fn stranger(&self) -> Option<MacAddress> {
         let (mac, gone_at) = self.stranger?;
-        (self.now > SILENCE_TICKS && self.now < gone_at && !self.peers.contains_key(&mac)).then_some(mac)
+        let is_present = self.now > SILENCE_TICKS && self.now < gone_at;
+        if is_present && !self.peers.contains_key(&mac) { Some(mac) } else { None }
     }
 
     /// Takes note of an ARP packet on the link.
@@ -87,6 +88,7 @@ impl Election {
         if operation != Operation::Request || target.address != self.vip || marker != MARKER {
             return;
         }
+
         if self.peers.len() >= MAX_PEERS {
             self.peers.retain(|_, peer| self.now < peer.gone_at);
         }
@@ -130,7 +132,7 @@ impl Election {
         self.peers.values().filter(|peer| self.now < peer.gone_at)
     }
 
-    /// It asks for the address, so a stranger that has it replies.
+    /// An ARP request for the VIP, so that a host which already has it replies.
     fn heartbeat(&self, flags: u8) -> Packet {
         let mut mac = [flags; 6];
         mac[..MARKER.len()].copy_from_slice(&MARKER);

@@ -74,7 +74,11 @@ impl Controller {
     pub async fn new(context: Context, config: Config) -> Result<Self, Error> {
         let table = PolicyTable::adopt(NftProgram::new(context.tasks.clone())).await?;
         let had_policies = config.marker.as_ref().is_some_and(|marker| marker.is_present());
-        let owners = table.owners.clone().or(had_policies.then(AddressOwners::new));
+        let mut owners = table.owners.clone();
+        if had_policies {
+            owners.get_or_insert_with(AddressOwners::new);
+        }
+
         Ok(Self {
             status: watch::Sender::new(EnforcementStatus { policy_revision: 0, owners, error: None }),
             recorder: Recorder::new(&context, "network-policy", Some(config.node_name.clone())),
@@ -118,14 +122,17 @@ impl Controller {
         let mut unreadable = policies.watch_unreadable();
         let mut test_addresses = self.test_addresses.subscribe();
         let mut backoff = RETRY;
+
         while !self.context.shutdown.is_cancelled() {
-            let error = self.reconcile(&policies).await.err();
-            let error: Option<String> =
-                error.map(|error| error.to_string().chars().take(ERROR_LIMIT).collect());
+            let error: Option<String> = match self.reconcile(&policies).await {
+                Ok(()) => None,
+                Err(error) => Some(error.to_string().chars().take(ERROR_LIMIT).collect()),
+            };
             if let Some(error) = &error {
                 self.warn(format!("failed to apply NetworkPolicy rules; new pods do not start: {error}"));
             }
             self.report_warnings();
+
             let interval = if error.is_some() { backoff.next_delay() } else { CHECK_INTERVAL };
             let idle = error.is_none() && policies.has_synced() && self.peers.is_none();
             self.status.send_modify(|status| status.error = error);
@@ -150,6 +157,7 @@ impl Controller {
             self.check_access().await;
             return repaired;
         }
+
         // In this order, the list is at least as new as the revision.
         let revision = policies.revision();
         let policies = self.effective_policies(policies);
@@ -158,13 +166,17 @@ impl Controller {
             self.publish(revision);
             return Ok(());
         }
+
         // Closes the gate for new pods as soon as there is a policy, before any rule is applied.
-        self.status.send_modify(|status| status.owners = Some(status.owners.take().unwrap_or_default()));
+        self.status.send_modify(|status| {
+            status.owners.get_or_insert_default();
+        });
         // A full disk must not keep the rules from being applied.
         if let Err(error) = self.set_marker(true) {
             self.warn(format!("after a reboot, pods may start before their NetworkPolicy rules: {error}"));
         }
         self.start_monitor()?;
+
         let node = &self.config.node_name;
         let peers =
             self.peers.get_or_insert_with(|| PeerInformers::start(&self.context, node, &self.changed));
@@ -175,6 +187,7 @@ impl Controller {
             self.plan = Some((revision, plan.map_err(Error::Plan)?));
             self.needs_plan = false;
         }
+
         self.apply().await.and(repaired)
     }
 
@@ -198,6 +211,7 @@ impl Controller {
                 "br_netfilter is unavailable, so isolated pods are cut off from all other pods of this node: {error}"
             ));
         }
+
         let Some((revision, plan)) = &mut self.plan else { return Ok(()) };
         let revision = *revision;
         plan.test_addresses = self.test_addresses.borrow().clone();
@@ -232,9 +246,11 @@ impl Controller {
     }
 
     fn set_marker(&self, present: bool) -> Result<(), Error> {
-        let Some(path) = self.config.marker.as_ref().filter(|path| path.is_present() != present) else {
+        let Some(path) = &self.config.marker else { return Ok(()) };
+        if path.is_present() == present {
             return Ok(());
-        };
+        }
+
         let result = if present {
             host::files::write_atomic(path, b"", 0o600)
         } else {
@@ -251,6 +267,7 @@ impl Controller {
             response = timeout(ACCESS_TIMEOUT, api.list(&one)) => response,
             () = self.context.shutdown.cancelled() => return,
         };
+
         if let Ok(Err(kube::Error::Api(status))) = response
             && status.code == 403
         {

@@ -70,13 +70,14 @@ impl StartGate {
         if pod::is_host_network(pod) {
             return Ok(());
         }
+
         let identity = pod::identity(pod);
         let addresses = pod::one_per_family(addresses);
-        let covers = |owners: &Option<AddressOwners>| {
-            let is_owner =
-                |owners: &AddressOwners| addresses.iter().all(|one| owners.get(one) == Some(&identity));
-            owners.as_ref().is_none_or(is_owner)
+        let covers = |owners: &Option<AddressOwners>| match owners {
+            Some(owners) => addresses.iter().all(|address| owners.get(address) == Some(&identity)),
+            None => true,
         };
+
         let Some((client, mut status)) = self.controller.clone() else {
             let deadline = Instant::now() + limit;
             let unreadable = |error| RulesPending(PendingCause::TableUnreadable(error));
@@ -88,12 +89,14 @@ impl StartGate {
             }
             return Ok(());
         };
-        let revision =
-            newest_policy_revision(client, pod.metadata.namespace.as_deref().unwrap_or_default()).await;
+
+        let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+        let revision = newest_policy_revision(client, namespace).await;
         let ready = status.wait_for(|status| status.policy_revision >= revision && covers(&status.owners));
         if timeout(limit, ready).await.is_ok_and(|ready| ready.is_ok()) {
             return Ok(());
         }
+
         let cause = match status.borrow().error.clone() {
             Some(message) => PendingCause::ControllerFailed { message },
             None => PendingCause::ControllerBehind,
@@ -113,6 +116,7 @@ async fn newest_policy_revision(client: kube::Client, namespace: &str) -> u64 {
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
     };
+
     // Containers must be able to restart while the API server is unreachable.
     tracing::debug!(namespace, error, "failed to list NetworkPolicies; relying on the last known rules");
     0

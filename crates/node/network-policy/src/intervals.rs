@@ -30,10 +30,11 @@ impl FromIterator<(u128, u128)> for Intervals {
     fn from_iter<I: IntoIterator<Item = (u128, u128)>>(intervals: I) -> Self {
         let mut all: Vec<_> = intervals.into_iter().filter(|(first, last)| first <= last).collect();
         all.stable_sort();
-        all.dedup_by(|next, kept| {
-            let touches = next.0 <= kept.1.saturating_add(1);
+
+        all.dedup_by(|(next_first, next_last), (_, kept_last)| {
+            let touches = *next_first <= kept_last.saturating_add(1);
             if touches {
-                kept.1 = kept.1.max(next.1);
+                *kept_last = (*kept_last).max(*next_last);
             }
             touches
         });
@@ -54,16 +55,16 @@ impl Intervals {
     /// The addresses of some CIDRs; `None` if one is malformed.
     pub fn from_cidrs<'a>(cidrs: impl IntoIterator<Item = &'a String>) -> Option<Self> {
         let ranges: Vec<Range> = cidrs.into_iter().map(|cidr| cidr.parse().ok()).collect::<Option<_>>()?;
-        let addresses = |range: &Range| {
-            let first = range.nth(0)?;
-            let size = if range.is_v4() { 32 } else { 128 };
-            let host_bits = u128::MAX.checked_shr(128 - size + u32::from(range.prefix())).unwrap_or(0);
-            Some(
-                Self(vec![(address_to_number(first), address_to_number(first) | host_bits)])
-                    .in_family(IpFamily::of(first)),
-            )
-        };
-        Some(ranges.iter().filter_map(addresses).flat_map(|one| one.0).collect())
+        Some(ranges.iter().filter_map(Self::from_range).flat_map(|Self(intervals)| intervals).collect())
+    }
+
+    fn from_range(range: &Range) -> Option<Self> {
+        let network = range.nth(0)?;
+        let address_bits = if range.is_v4() { 32 } else { 128 };
+        let host_mask = u128::MAX.checked_shr(128 - address_bits + u32::from(range.prefix())).unwrap_or(0);
+
+        let first = address_to_number(network);
+        Some(Self(vec![(first, first | host_mask)]).in_family(IpFamily::of(network)))
     }
 
     /// The addresses of one family.
@@ -98,6 +99,7 @@ impl Intervals {
     }
 
     fn complement(&self) -> Self {
+        // A gap starts after one interval and ends before the next. An overflow means that there is none at that edge.
         let firsts = [Some(0)].into_iter().chain(self.iter().map(|(_, last)| last.checked_add(1)));
         let lasts = self.iter().map(|(first, _)| first.checked_sub(1)).chain([Some(u128::MAX)]);
         firsts.zip(lasts).filter_map(|(first, last)| first.zip(last)).collect()

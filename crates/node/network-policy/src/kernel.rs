@@ -43,9 +43,11 @@ pub enum Error {
 async fn nft_list(what: &[&str]) -> Result<Option<String>, Error> {
     const ABSENT: [&str; 3] =
         ["No such file or directory", "not supported", "cache initialization failed: Invalid argument"];
+
     let command = Command::new("nft").args(["list"].iter().chain(what).copied());
     let mut command = Command { output_limit: LISTING_LIMIT, ..command };
     command.env.insert("LC_ALL".into(), "C".into());
+
     match LinuxRunner.run(&command).await {
         Ok(output) => Ok(Some(String::from_utf8_lossy(&output.stdout).into_owned())),
         Err(ProcessError::Failed { stderr, .. }) if ABSENT.iter().any(|text| stderr.contains(text)) => {
@@ -66,6 +68,7 @@ pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> anyhow::Result<()
     if !sysctls.is_present() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
+
     for name in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
         let path = sysctls.join(name);
         let failed = |error: io::Error| anyhow::anyhow!("{}: {error}", path.display());
@@ -117,21 +120,28 @@ impl PolicyTable {
         if fallback {
             rules += &script::bridge_fallback(plan);
         }
-        let owners = plan.local_pods.iter().map(|(address, pod)| (*address, pod.network.identity.clone()));
-        let mut owners: AddressOwners = owners.collect_btree();
+
+        let mut owners: AddressOwners = plan
+            .local_pods
+            .iter()
+            .map(|(address, pod)| (*address, pod.network.identity.clone()))
+            .collect_btree();
         for address in &plan.test_addresses {
             owners.entry(*address).or_insert_with(|| script::SELF_TEST.to_owned());
         }
+
         let complete = rules.clone() + &script::add_owners(&owners);
         if complete == self.script {
             return Ok(());
         }
+
         let (new, kept): (AddressOwners, AddressOwners) =
             owners.clone().into_iter().partition(|(address, pod)| match &self.owners {
                 Some(before) => before.get(address) != Some(pod),
                 // The first policy must not cut the connections of running pods.
                 None => plan.is_isolated(address) && !plan.local_pods[address].network.started,
             });
+
         if self.has_fallback && !fallback {
             rules += &delete_table_script("bridge");
         }
@@ -141,6 +151,7 @@ impl PolicyTable {
         self.owners = Some(kept);
         self.repaired = None;
         self.has_fallback = fallback;
+
         // Recording an owner lets its containers start, so that comes last.
         for address in new.keys() {
             match delete_conntrack_entries(*address).await {
@@ -153,6 +164,7 @@ impl PolicyTable {
         if !new.is_empty() {
             self.nft.apply(&script::add_owners(&new)).await?;
         }
+
         self.script = complete;
         self.owners = Some(owners);
         Ok(())
@@ -165,6 +177,7 @@ impl PolicyTable {
         if self.script.is_empty() || (self.repaired.is_some() && listing().await? == self.repaired) {
             return Ok(());
         }
+
         self.nft.apply(&self.script).await?;
         // If the table was flushed again meanwhile, its listing is no reference.
         self.repaired = listing().await?.filter(|listing| listing.contains(" drop"));
@@ -172,14 +185,17 @@ impl PolicyTable {
     }
 
     pub async fn remove(&mut self) -> Result<(), Error> {
-        if self.owners.is_some() {
-            let fallback = if self.has_fallback { delete_table_script("bridge") } else { String::new() };
-            self.nft.apply(&(delete_table_script("inet") + &fallback)).await?;
-            self.script = String::new();
-            self.owners = None;
-            self.repaired = None;
-            self.has_fallback = false;
+        if self.owners.is_none() {
+            return Ok(());
         }
+
+        let fallback = if self.has_fallback { delete_table_script("bridge") } else { String::new() };
+        self.nft.apply(&(delete_table_script("inet") + &fallback)).await?;
+
+        self.script = String::new();
+        self.owners = None;
+        self.repaired = None;
+        self.has_fallback = false;
         Ok(())
     }
 }

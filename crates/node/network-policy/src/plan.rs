@@ -75,13 +75,19 @@ impl Traffic {
 
     /// The part of this traffic, and of the pods, in one family; `None` if it matches nothing.
     pub fn in_family(&self, pods: &Intervals, family: IpFamily) -> Option<(Self, Intervals)> {
-        let pods = Some(pods.in_family(family)).filter(|pods| !pods.is_empty())?;
+        let pods = pods.in_family(family);
+        if pods.is_empty() {
+            return None;
+        }
+
         let part = Self {
             peers: self.peers.as_ref().map(|peers| peers.in_family(family)),
             ports: self.ports.clone(),
         };
-        let matches_nothing = part.sets().any(Intervals::is_empty);
-        (!matches_nothing).then_some((part, pods))
+        if part.sets().any(Intervals::is_empty) {
+            return None;
+        }
+        Some((part, pods))
     }
 
     pub fn combinations(&self, pods: &Intervals) -> usize {
@@ -104,34 +110,43 @@ fn addresses(pods: &[&PolicyPod]) -> Intervals {
     pods.iter().flat_map(|pod| pod.addresses()).copied().collect()
 }
 
-pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
-    let is_local = |pod: &PolicyPod| pod.network.node == cluster.node_name;
+/// The pod that has each address.
+fn resolve_owners(cluster: &ClusterSnapshot) -> BTreeMap<IpAddr, Arc<PolicyPod>> {
     let mut pods: Vec<_> = cluster.pods.iter().collect();
     // Of several pods that show one address, the last replaces the others.
-    pods.stable_sort_by_key(|pod| (is_local(pod), pod.network.precedence.clone()));
+    pods.stable_sort_by_key(|pod| (pod.network.node == cluster.node_name, pod.network.precedence.clone()));
     let mut owners = BTreeMap::<IpAddr, Arc<PolicyPod>>::new();
     for pod in pods {
         owners.extend(pod.addresses().iter().map(|address| (*address, Arc::clone(pod))));
     }
-    // The families are allocated separately, so a stale pod may have lost only one of its addresses.
-    let narrowed = |(address, pod): (&IpAddr, &Arc<PolicyPod>)| {
-        let owns = |one: &IpAddr| owners.get(one).is_some_and(|owner| Arc::ptr_eq(owner, pod));
-        if pod.addresses().iter().all(owns) {
-            return (*address, Arc::clone(pod));
-        }
-        let mut narrowed = PolicyPod::clone(pod);
-        narrowed.network.addresses.retain(owns);
-        (*address, Arc::new(narrowed))
-    };
-    let owners: BTreeMap<IpAddr, Arc<PolicyPod>> = owners.iter().map(narrowed).collect_btree();
+
+    owners.iter().map(|(address, pod)| (*address, without_lost_addresses(pod, &owners))).collect_btree()
+}
+
+/// The families are allocated separately, so a stale pod may have lost only one of its addresses.
+fn without_lost_addresses(pod: &Arc<PolicyPod>, owners: &BTreeMap<IpAddr, Arc<PolicyPod>>) -> Arc<PolicyPod> {
+    let owns = |address: &IpAddr| owners.get(address).is_some_and(|owner| Arc::ptr_eq(owner, pod));
+    if pod.addresses().iter().all(owns) {
+        return Arc::clone(pod);
+    }
+
+    let mut narrowed = PolicyPod::clone(pod);
+    narrowed.network.addresses.retain(owns);
+    Arc::new(narrowed)
+}
+
+pub(crate) fn plan(cluster: &ClusterSnapshot) -> Plan {
+    let owners = resolve_owners(cluster);
     let (local_pods, remote): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        owners.clone().into_iter().partition(|(_, pod)| is_local(pod));
-    let guarded = cluster.pod_cidr.without(&remote.into_keys().collect());
-    let guarded = guarded.union(&local_pods.keys().copied().collect());
+        owners.clone().into_iter().partition(|(_, pod)| pod.network.node == cluster.node_name);
+    let assignable = cluster.pod_cidr.without(&remote.into_keys().collect());
+    let guarded = assignable.union(&local_pods.keys().copied().collect());
+
     // A dual-stack pod has two entries, and counts under its first address.
     let distinct = local_pods.iter().filter(|(address, pod)| pod.address() == Some(**address));
     let local = distinct.map(|(_, pod)| Arc::clone(pod)).collect();
     let planner = Planner { cluster, owners, local };
+
     let mut warnings = Vec::new();
     let ingress = planner.filter(Direction::Ingress, &mut warnings);
     let egress = planner.filter(Direction::Egress, &mut warnings);
@@ -154,6 +169,7 @@ impl Planner<'_> {
             if selected.is_empty() {
                 continue;
             }
+
             filter.isolated.extend(selected.iter().flat_map(|pod| pod.addresses()));
             let usage = usage.entry(policy.namespace()).or_default();
             let Some(allowed) = self.expand_policy(policy, direction, &selected, usage) else {
@@ -164,6 +180,7 @@ impl Planner<'_> {
                 warnings.push((policy.clone(), message));
                 continue;
             };
+
             for (traffic, pods) in allowed {
                 let known = filter.allowed.entry(traffic).or_default();
                 *known = known.union(&pods);
@@ -187,6 +204,7 @@ impl Planner<'_> {
         } else {
             Vec::new()
         };
+
         let mut allowed = Vec::new();
         let mut used = *usage;
         for (traffic, pods) in expanded.chain(dns.into_iter().map(|traffic| (traffic, addresses(selected)))) {
@@ -195,6 +213,7 @@ impl Planner<'_> {
             let rules = parts.iter().map(|(part, pods)| part.combinations(pods).min(MAX_COMBINATIONS));
             used.rules += rules.sum::<usize>().max(1);
             used.intervals += traffic.sets().map(Intervals::len).sum::<usize>();
+
             if used.rules > MAX_RULES || used.intervals > MAX_INTERVALS {
                 return None;
             }
@@ -202,6 +221,7 @@ impl Planner<'_> {
                 allowed.push((traffic, pods));
             }
         }
+
         *usage = used;
         Some(allowed)
     }
@@ -223,9 +243,13 @@ impl Planner<'_> {
         let Some(ports) = &rule.ports else {
             return vec![(Traffic { peers, ports: None }, addresses(selected))];
         };
-        let numbered = ports.numbered.clone().into_iter();
-        let numbered =
-            numbered.map(|ports| (Traffic { peers: peers.clone(), ports: Some(ports) }, addresses(selected)));
+
+        let numbered = ports
+            .numbered
+            .clone()
+            .into_iter()
+            .map(|ports| (Traffic { peers: peers.clone(), ports: Some(ports) }, addresses(selected)));
+
         // A named port can have a different number in each destination pod.
         let mut destinations = BTreeMap::<_, Vec<IpAddr>>::new();
         let mut add = |pod: &PolicyPod, addresses: &[IpAddr]| {
@@ -247,12 +271,12 @@ impl Planner<'_> {
                 }
             }
         }
+
         let named = destinations.into_iter().map(|((protocol, port), to)| {
-            match (direction, Intervals::from_iter(to)) {
-                (Direction::Ingress, to) => (Traffic::single_port(peers.clone(), protocol, port), to),
-                (Direction::Egress, to) => {
-                    (Traffic::single_port(Some(to), protocol, port), addresses(selected))
-                }
+            let to = Intervals::from_iter(to);
+            match direction {
+                Direction::Ingress => (Traffic::single_port(peers.clone(), protocol, port), to),
+                Direction::Egress => (Traffic::single_port(Some(to), protocol, port), addresses(selected)),
             }
         });
         // One more than the limit is enough for the caller to see that it is exceeded.
@@ -264,12 +288,14 @@ impl Planner<'_> {
         let dns = PolicyPod::cluster_dns(address);
         let from = Endpoint { address: IpAddr::from([0_u8; 4]), pod: None };
         let to = Endpoint { address, pod: Some(&dns) };
-        [(Protocol::Udp, DNS_PORT), (Protocol::Tcp, DNS_PORT)]
-            .into_iter()
-            .filter(|&port| {
-                policy.allows(Direction::Egress, &Connection { from, to, port }, &self.cluster.namespaces)
-            })
-            .map(|(protocol, port)| Traffic::single_port(Some(addresses(&[&dns])), protocol, port))
-            .collect()
+
+        let mut allowed = Vec::new();
+        for protocol in [Protocol::Udp, Protocol::Tcp] {
+            let connection = Connection { from, to, port: (protocol, DNS_PORT) };
+            if policy.allows(Direction::Egress, &connection, &self.cluster.namespaces) {
+                allowed.push(Traffic::single_port(Some(addresses(&[&dns])), protocol, DNS_PORT));
+            }
+        }
+        allowed
     }
 }

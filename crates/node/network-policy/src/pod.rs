@@ -109,6 +109,7 @@ fn named_ports(pod: &Pod) -> Vec<NamedPort> {
     let init = spec.init_containers.iter().flatten();
     let sidecars = init.filter(|container| container.restart_policy.as_deref() == Some("Always"));
     let ports = spec.containers.iter().chain(sidecars).flat_map(|container| container.ports.iter().flatten());
+
     let named = ports.filter_map(|port| {
         let protocol = Protocol::parse(port.protocol.as_deref())?;
         Some(NamedPort {
@@ -135,14 +136,16 @@ pub(crate) fn partial_metadata(whole: &ObjectMeta) -> ObjectMeta {
 impl From<&Pod> for PolicyPod {
     fn from(pod: &Pod) -> Self {
         let metadata = partial_metadata(&pod.metadata);
-        let on_pod_network = !is_host_network(pod) && !status::is_terminal(pod);
-        let Some(state) = pod.status.as_ref().filter(|_| on_pod_network) else {
+        let Some(state) = &pod.status else { return Self { metadata, ..Self::default() } };
+        if is_host_network(pod) || status::is_terminal(pod) {
             return Self { metadata, ..Self::default() };
-        };
+        }
+
         let addresses = state.pod_ip.iter().chain(state.pod_ips.iter().flatten().map(|entry| &entry.ip));
         let mut containers = state.init_container_statuses.iter().chain(&state.container_statuses).flatten();
         let sandbox = status::condition(pod, "PodReadyToStartContainers");
         let since = sandbox.and_then(|condition| condition.last_transition_time.as_ref());
+
         let network = PodNetworkState {
             identity: identity(pod),
             node: status::node_name(pod).to_owned(),
@@ -171,6 +174,7 @@ impl PolicyPod {
             NamedPort { name: "dns".to_owned(), protocol: Protocol::Udp, number: DNS_PORT },
             NamedPort { name: "dns-tcp".to_owned(), protocol: Protocol::Tcp, number: DNS_PORT },
         ];
+
         Self {
             metadata,
             network: PodNetworkState { addresses: vec![address.into()], named_ports, ..Default::default() },

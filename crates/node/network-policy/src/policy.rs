@@ -86,22 +86,31 @@ pub struct Connection<'a> {
 
 /// An absent selector selects everything; an invalid one gives `None`.
 fn compile_selector(selector: Option<&meta::LabelSelector>) -> Option<LabelSelector> {
-    selector.map_or(Some(LabelSelector::everything()), |selector| labels::compile(Some(selector)).ok())
+    match selector {
+        Some(_) => labels::compile(selector).ok(),
+        None => Some(LabelSelector::everything()),
+    }
 }
 
 impl From<&NetworkPolicy> for Policy {
     fn from(policy: &NetworkPolicy) -> Self {
         let spec = policy.spec.clone().unwrap_or_default();
-        let ingress = spec.ingress.into_iter().flatten().map(|rule| Rule::new(rule.from, rule.ports));
-        let egress: Vec<_> =
+        let ingress_rules = spec.ingress.into_iter().flatten().map(|rule| Rule::new(rule.from, rule.ports));
+        let egress_rules: Vec<_> =
             spec.egress.into_iter().flatten().map(|rule| Rule::new(rule.to, rule.ports)).collect();
+
+        // As in upstream's `SetDefaults_NetworkPolicy`, a policy without policyTypes is for ingress, and also for egress if it
+        // has egress rules.
         let types = spec.policy_types.unwrap_or_default();
-        // Without policyTypes, a policy is for ingress, and also for egress if it has egress rules.
-        let has_type = |name: &str, default| {
-            if types.is_empty() { default } else { types.iter().any(|one| one == name) }
+        let isolates_ingress = types.is_empty() || types.iter().any(|name| name == "Ingress");
+        let isolates_egress = if types.is_empty() {
+            !egress_rules.is_empty()
+        } else {
+            types.iter().any(|name| name == "Egress")
         };
-        let mut ingress: Option<Vec<_>> = has_type("Ingress", true).then(|| ingress.collect());
-        let mut egress = has_type("Egress", !egress.is_empty()).then_some(egress);
+        let mut ingress: Option<Vec<_>> = if isolates_ingress { Some(ingress_rules.collect()) } else { None };
+        let mut egress = if isolates_egress { Some(egress_rules) } else { None };
+
         let pods = compile_selector(spec.pod_selector.as_ref()).unwrap_or_else(|| {
             // Which pods were meant is unknown: isolate all, and allow nothing.
             for rules in ingress.iter_mut().chain(&mut egress) {
@@ -180,37 +189,51 @@ impl Rule {
         namespaces: &NamespaceLabels,
     ) -> bool {
         let Some(peers) = &self.peers else { return true };
-        let selects = |selector: &PeerSelector, pod: &PolicyPod| {
-            let in_namespace = match &selector.namespaces {
-                None => pod.namespace() == own_namespace,
-                Some(wanted) => {
-                    namespaces.get(pod.namespace()).is_some_and(|has| labels::matches(wanted, Some(has)))
-                }
-            };
-            in_namespace && labels::matches(&selector.pods, pod.metadata.labels.as_ref())
+        if peers.ip_blocks.contains(intervals::address_to_number(peer.address)) {
+            return true;
+        }
+
+        let Some(pod) = peer.pod else { return false };
+        peers.selectors.iter().any(|selector| selector.selects(pod, own_namespace, namespaces))
+    }
+}
+
+impl PeerSelector {
+    /// `None` if the peer has no selector, or an invalid one.
+    fn compile(peer: &NetworkPolicyPeer) -> Option<Self> {
+        let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
+            (None, None) => return None,
+            (None, Some(_)) => None,
+            (namespaces, _) => Some(compile_selector(namespaces.as_ref())?),
         };
-        peers.ip_blocks.contains(intervals::address_to_number(peer.address))
-            || peer.pod.is_some_and(|pod| peers.selectors.iter().any(|selector| selects(selector, pod)))
+        Some(Self { namespaces, pods: compile_selector(peer.pod_selector.as_ref())? })
+    }
+
+    fn selects(&self, pod: &PolicyPod, own_namespace: &str, namespaces: &NamespaceLabels) -> bool {
+        let in_namespace = match &self.namespaces {
+            None => pod.namespace() == own_namespace,
+            Some(wanted) => {
+                namespaces.get(pod.namespace()).is_some_and(|actual| labels::matches(wanted, Some(actual)))
+            }
+        };
+        in_namespace && labels::matches(&self.pods, pod.metadata.labels.as_ref())
     }
 }
 
 impl Peers {
     fn new(peers: &[NetworkPolicyPeer]) -> Self {
-        let addresses = |block: &IPBlock| {
-            let except = Intervals::from_cidrs(block.except.iter().flatten())?;
-            Some(Intervals::from_cidrs([&block.cidr])?.without(&except))
-        };
-        let blocks: Vec<_> = peers.iter().filter_map(|peer| addresses(peer.ip_block.as_ref()?)).collect();
-        let selectors = peers.iter().filter_map(|peer| {
-            let namespaces = match (&peer.namespace_selector, &peer.pod_selector) {
-                (None, None) => return None,
-                (None, Some(_)) => None,
-                (namespaces, _) => Some(compile_selector(namespaces.as_ref())?),
-            };
-            Some(PeerSelector { namespaces, pods: compile_selector(peer.pod_selector.as_ref())? })
-        });
-        Self { ip_blocks: blocks.iter().flat_map(Intervals::iter).collect(), selectors: selectors.collect() }
+        let blocks: Vec<_> =
+            peers.iter().filter_map(|peer| block_addresses(peer.ip_block.as_ref()?)).collect();
+        Self {
+            ip_blocks: blocks.iter().flat_map(Intervals::iter).collect(),
+            selectors: peers.iter().filter_map(PeerSelector::compile).collect(),
+        }
     }
+}
+
+fn block_addresses(block: &IPBlock) -> Option<Intervals> {
+    let except = Intervals::from_cidrs(block.except.iter().flatten())?;
+    Some(Intervals::from_cidrs([&block.cidr])?.without(&except))
 }
 
 impl Ports {
@@ -230,6 +253,7 @@ impl Ports {
             };
             ranges.entry(protocol).or_default().extend(range);
         }
+
         let numbered = ranges.into_iter().map(|(protocol, ranges)| (protocol, Intervals::from_iter(ranges)));
         Self { numbered: numbered.collect_btree(), named }
     }
@@ -242,7 +266,8 @@ impl Ports {
     }
 
     fn contains(&self, port: (Protocol, u16), destination: Option<&PolicyPod>) -> bool {
-        self.numbered.get(&port.0).is_some_and(|numbers| numbers.contains(port.1.into()))
+        let (protocol, number) = port;
+        self.numbered.get(&protocol).is_some_and(|numbers| numbers.contains(number.into()))
             || destination.is_some_and(|pod| self.resolve(pod).any(|named| named == port))
     }
 }

@@ -45,7 +45,7 @@ fn elements(values: &Intervals, write: Notation) -> impl Iterator<Item = String>
 }
 
 /// Adds a condition to alternative matches: as a set, or as one alternative per interval.
-fn and_any(
+fn add_condition(
     matches: &[String],
     field: &str,
     values: impl Iterator<Item = String>,
@@ -61,8 +61,10 @@ fn and_any(
 /// A rule about some addresses; nftables has no empty set.
 fn address_rule(family: IpFamily, field: &str, addresses: &Intervals, rest: &str) -> Option<String> {
     let addresses = addresses.in_family(family);
-    (!addresses.is_empty())
-        .then(|| format!("{} {field} {} {rest}", family.nft(), anonymous_set(elements(&addresses, ADDRESS))))
+    if addresses.is_empty() {
+        return None;
+    }
+    Some(format!("{} {field} {} {rest}", family.nft(), anonymous_set(elements(&addresses, ADDRESS))))
 }
 
 fn chain(name: &str, lines: impl IntoIterator<Item = impl Display>) -> String {
@@ -107,11 +109,12 @@ fn filter_rules(plan: &Plan, filter: &Filter, direction: Direction, bridge: &str
     };
     let mut rules: Vec<String> =
         IpFamily::ALL.into_iter().flat_map(|family| allow_rules(plan, filter, direction, family)).collect();
+
     // The interface also covers broadcast, multicast and link-local IPv6; the addresses cover other CNI configurations.
     rules.push(format!("{interface} \"{bridge}\" drop"));
-    rules.extend(
-        IpFamily::ALL.into_iter().filter_map(|family| address_rule(family, own, &plan.guarded, "drop")),
-    );
+    for family in IpFamily::ALL {
+        rules.extend(address_rule(family, own, &plan.guarded, "drop"));
+    }
     rules
 }
 
@@ -121,6 +124,7 @@ fn allow_rules(plan: &Plan, filter: &Filter, direction: Direction, family: IpFam
     let ip = family.nft();
     let open = plan.known_addresses().filter(|address| !filter.isolated.contains(address)).collect();
     let mut rules = Vec::from_iter(address_rule(family, own, &open, "return"));
+
     let isolated: Vec<_> =
         filter.isolated.iter().filter(|address| IpFamily::of(**address) == family).collect();
     if !isolated.is_empty() {
@@ -135,18 +139,20 @@ fn allow_rules(plan: &Plan, filter: &Filter, direction: Direction, family: IpFam
             family.select("meta nfproto ipv4 fib daddr type { broadcast, multicast }", "ip6 daddr ff00::/8");
         rules.push(format!("{multicast} return"));
     }
-    for (traffic, pods) in filter.allowed.iter().filter_map(|(traffic, pods)| traffic.in_family(pods, family))
-    {
+
+    for (traffic, pods) in &filter.allowed {
+        let Some((traffic, pods)) = traffic.in_family(pods, family) else { continue };
         let as_sets = traffic.combinations(&pods) > MAX_COMBINATIONS;
         let Traffic { peers, ports } = traffic;
+
         let mut matches =
-            and_any(&[String::new()], &format!("{ip} {own}"), elements(&pods, ADDRESS), as_sets);
+            add_condition(&[String::new()], &format!("{ip} {own}"), elements(&pods, ADDRESS), as_sets);
         if let Some(peers) = peers {
-            matches = and_any(&matches, &format!("{ip} {peer}"), elements(&peers, ADDRESS), as_sets);
+            matches = add_condition(&matches, &format!("{ip} {peer}"), elements(&peers, ADDRESS), as_sets);
         }
         if let Some((protocol, numbers)) = ports {
             let field = format!("{} dport", protocol.name().to_lowercase());
-            matches = and_any(&matches, &field, elements(&numbers, PORT), as_sets);
+            matches = add_condition(&matches, &field, elements(&numbers, PORT), as_sets);
         }
         rules.extend(matches.into_iter().map(|matched| matched + "return"));
     }
@@ -158,12 +164,15 @@ pub(crate) fn bridge_fallback(plan: &Plan) -> String {
     let open = plan.known_addresses().filter(|address| !plan.is_isolated(address)).collect();
     let mut rules =
         vec!["type filter hook forward priority 0; policy accept;".to_owned(), NEIGHBOR_DISCOVERY.to_owned()];
+
     for family in IpFamily::ALL {
-        let to_open = address_rule(family, "daddr", &open, "accept");
-        rules.extend(to_open.and_then(|rest| address_rule(family, "saddr", &open, &rest)));
+        if let Some(to_open) = address_rule(family, "daddr", &open, "accept") {
+            rules.extend(address_rule(family, "saddr", &open, &to_open));
+        }
         rules.extend(address_rule(family, "saddr", &plan.guarded, "drop"));
         rules.extend(address_rule(family, "daddr", &plan.guarded, "drop"));
     }
+
     rules.push("iifname \"veth*\" oifname \"veth*\" ip6 daddr fe80::/10 meta l4proto != 58 drop".to_owned());
     format!("{}table bridge {TABLE} {{\n{}}}\n", flush("bridge"), chain("forward", rules))
 }
@@ -179,10 +188,11 @@ pub(crate) fn add_owners(owners: &AddressOwners) -> String {
 
 /// Reads the owners chain from the output of `nft list`.
 pub(crate) fn parse_owners(listing: &str) -> AddressOwners {
-    let owner = |line: &str| {
-        let rule = line.trim().strip_prefix("ip saddr ").or(line.trim().strip_prefix("ip6 saddr "))?;
-        let (address, pod) = rule.split_once(" comment ")?;
-        Some((address.parse().ok()?, pod.trim_matches('"').to_owned()))
-    };
-    listing.lines().filter_map(owner).collect_btree()
+    listing.lines().filter_map(|line| parse_owner(line.trim())).collect_btree()
+}
+
+fn parse_owner(line: &str) -> Option<(IpAddr, String)> {
+    let rule = line.strip_prefix("ip saddr ").or(line.strip_prefix("ip6 saddr "))?;
+    let (address, pod) = rule.split_once(" comment ")?;
+    Some((address.parse().ok()?, pod.trim_matches('"').to_owned()))
 }

@@ -26,12 +26,16 @@ pub(crate) fn watch<K: Object<DynamicType = ()>>(
     let api = Api::<K>::all(context.client.clone());
     let selection = Selection { labels: None, fields };
     let informer = Informer::start(&context.tasks, context.shutdown.clone(), api, selection);
+
     let notify = changed.clone();
     informer.on_change(move |change| {
-        if !change.old.zip(change.new).is_some_and(|(old, new)| equivalent(old, new)) {
+        let is_irrelevant =
+            matches!((change.old, change.new), (Some(old), Some(new)) if equivalent(old, new));
+        if !is_irrelevant {
             notify.notify_one();
         }
     });
+
     let waiting = informer.clone();
     let notify = changed.clone();
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(async move {
@@ -58,6 +62,7 @@ impl PeerInformers {
             selector::equal("metadata.namespace", DNS_NAMESPACE),
             selector::named(DNS_NAME),
         ]);
+
         Self {
             pods: watch::<PolicyPod>(&context, None, changed, |old, new| {
                 old.network == new.network && old.metadata.labels == new.metadata.labels
@@ -81,12 +86,14 @@ impl PeerInformers {
         {
             return None;
         }
+
         let node = own_node.list().pop().and_then(|node| node.spec.clone()).unwrap_or_default();
         let cidrs = node.pod_cidr.iter().chain(node.pod_cidrs.iter().flatten());
         let dns = dns_service.list().pop().and_then(|service| service.spec.clone()).unwrap_or_default();
         let labels = namespaces.list().into_iter().filter_map(|namespace| {
             Some((namespace.metadata.name.clone()?, namespace.metadata.labels.clone().unwrap_or_default()))
         });
+
         Some(ClusterSnapshot {
             node_name: node_name.to_owned(),
             pod_cidr: Intervals::from_cidrs(cidrs).unwrap_or_default(),

@@ -13,12 +13,14 @@ use crate::plan::{DEVICE, Device, PROTOCOL, Plan, VXLAN_ID, VXLAN_PORT, WIREGUAR
 pub fn difference(plan: &Plan, current: &OverlayState) -> Vec<Change> {
     let mut changes = Vec::new();
     let mut current = current.clone();
-    if !add_device_changes(plan.device.as_ref(), current.vxlan.as_ref(), &mut changes) {
+    let kept_device = add_device_changes(plan.device.as_ref(), current.vxlan.as_ref(), &mut changes);
+    if kept_device.is_none() {
         // Deleting the device deletes everything on it.
         current.neighbours.clear();
         current.forwarding.clear();
         current.routes.retain(|route| route.link != DEVICE);
     }
+
     changes.extend(neighbour_changes(
         &plan.neighbours,
         &current.neighbours,
@@ -42,9 +44,14 @@ fn neighbour_changes(
     delete: fn(String, Neighbour) -> Change,
     replace: fn(String, Neighbour) -> Change,
 ) -> Vec<Change> {
-    let stale = current.iter().filter(|entry| !wanted.contains(*entry)).map(|entry| (delete, entry));
-    let missing = wanted.iter().filter(|entry| !current.contains(entry)).map(|entry| (replace, entry));
-    stale.chain(missing).map(|(change, entry)| change(DEVICE.to_owned(), *entry)).collect()
+    let mut changes = Vec::new();
+    for stale in current.iter().filter(|entry| !wanted.contains(*entry)) {
+        changes.push(delete(DEVICE.to_owned(), *stale));
+    }
+    for missing in wanted.iter().filter(|entry| !current.contains(entry)) {
+        changes.push(replace(DEVICE.to_owned(), *missing));
+    }
+    changes
 }
 
 fn add_route_changes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut Vec<Change>) {
@@ -55,6 +62,7 @@ fn add_route_changes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut 
             protocol: PROTOCOL,
         });
     }
+
     for route in current.iter().filter(|route| !wanted.contains(*route)) {
         // A wanted route to the same destination has replaced this one.
         if !wanted.iter().any(|wanted| wanted.destination == route.destination) {
@@ -63,18 +71,24 @@ fn add_route_changes(wanted: &BTreeSet<Route>, current: &[Route], changes: &mut 
     }
 }
 
-/// Adds the device's changes. Returns whether the existing device is kept.
-fn add_device_changes(wanted: Option<&Device>, current: Option<&Vxlan>, changes: &mut Vec<Change>) -> bool {
+fn is_reusable(current: &Vxlan, wanted: Option<&Device>) -> bool {
+    let Some(wanted) = wanted else { return false };
+    current.id == VXLAN_ID && current.port == VXLAN_PORT && current.local == Some(wanted.local)
+}
+
+/// Adds the device's changes. Returns the existing device if it is kept.
+fn add_device_changes<'a>(
+    wanted: Option<&Device>,
+    current: Option<&'a Vxlan>,
+    changes: &mut Vec<Change>,
+) -> Option<&'a Vxlan> {
     let name = || DEVICE.to_owned();
-    let kept = current.filter(|current| {
-        wanted.is_some_and(|wanted| {
-            (current.id, current.port, current.local) == (VXLAN_ID, VXLAN_PORT, Some(wanted.local))
-        })
-    });
+    let kept = current.filter(|current| is_reusable(current, wanted));
     if current.is_some() && kept.is_none() {
         changes.push(Change::DeleteLink(name()));
     }
-    let Some(&Device { mac, mtu, local, ref addresses }) = wanted else { return false };
+
+    let &Device { mac, mtu, local, ref addresses } = wanted?;
     match kept {
         None => {
             changes.push(Change::AddVxlan { name: name(), mac, mtu, id: VXLAN_ID, local, port: VXLAN_PORT })
@@ -88,13 +102,14 @@ fn add_device_changes(wanted: Option<&Device>, current: Option<&Vxlan>, changes:
             }
         }
     }
+
     // A device that is down has lost its routes, so they are missing from the current state and are added again.
     if !kept.is_some_and(|kept| kept.up) {
         changes.push(Change::SetUp(name()));
     }
     let assigned = kept.map_or(&[][..], |kept| &kept.addresses);
     changes.extend(address_changes(DEVICE, addresses, assigned));
-    kept.is_some()
+    kept
 }
 
 /// Additions come first: the kernel deletes a link's IPv4 routes together with its last address.

@@ -41,7 +41,9 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
     let mut monitor = TableMonitor::start(TABLE, context.tasks.clone())?;
     let configured = config.services.clone();
     let changed = Arc::new(Notify::new());
-    let service_cidrs = (!configured.is_empty()).then(|| follow_service_cidrs(&context, changed.clone()));
+    let service_cidrs =
+        if configured.is_empty() { None } else { Some(follow_service_cidrs(&context, changed.clone())) };
+
     let follow = async {
         let mut backoff = RETRY;
         let mut reported = BTreeSet::new();
@@ -52,6 +54,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
                 tracing::warn!(error, "failed to allow pod traffic in the host's firewall; retrying");
             }
             reported = errors;
+
             tokio::select! {
                 () = monitor.changed() => {}
                 () = changed.notified() => {}
@@ -86,7 +89,9 @@ pub async fn sync(config: &Config) -> BTreeSet<String> {
     let all: Vec<Iptables> =
         config.families.iter().flat_map(|family| Iptables::in_use(*family, TABLE)).collect();
     for iptables in all {
-        errors.extend(sync_one(iptables, config).await.err().map(|error| error.to_string()));
+        if let Err(error) = sync_one(iptables, config).await {
+            errors.insert(error.to_string());
+        }
     }
     errors
 }

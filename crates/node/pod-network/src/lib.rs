@@ -65,15 +65,19 @@ impl Config {
         secondary: Option<IpAddr>,
         families: &[IpFamily],
     ) -> Result<Self, Error> {
-        let has =
-            |family: IpFamily| [primary].into_iter().chain(secondary).any(|own| IpFamily::of(own) == family);
-        for family in families.iter().filter(|family| mode == Mode::Direct && !has(**family)) {
+        for family in families {
+            let has_address =
+                IpFamily::of(primary) == *family || secondary.map(IpFamily::of) == Some(*family);
+            if mode != Mode::Direct || has_address {
+                continue;
+            }
             match family {
                 IpFamily::V6 => return Err(Error::NoAddress(*family)),
-                // A single node works like this, and always has.
+                // Only a warning, because a single node works without one.
                 IpFamily::V4 => tracing::warn!("{}", Error::NoAddress(*family)),
             }
         }
+
         let secondary = match secondary {
             Some(address) if mode.uses_direct_routes() && families.contains(&IpFamily::of(address)) => {
                 Some(links::underlay(address).await?)
@@ -114,12 +118,14 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     nodes.on_change(move |_| notify.notify_one());
+
     let mut monitor = Monitor::start()?;
     let synced = context.shutdown.run_until_cancelled(nodes.synced()).await;
     if synced.is_none() {
         return Ok(());
     }
     warn_of_missing_cidrs(&nodes.list(), &config);
+
     let network = Network { nodes, own: Api::all(own), config };
     let mut backoff = SYNC_BACKOFF;
     loop {
@@ -134,6 +140,7 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
             SyncOutcome::Done => None,
             SyncOutcome::Retry => Some(Instant::now() + backoff.next_delay()),
         };
+
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}
@@ -148,10 +155,14 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
 fn warn_of_missing_cidrs(nodes: &[Arc<Node>], config: &Config) {
     let own = nodes.iter().find(|node| node.metadata.name.as_ref() == Some(&config.node_name));
     let cidrs = own.map(|node| plan::pod_cidrs(node)).unwrap_or_default();
-    let lacks = |family: &&IpFamily| {
-        !cidrs.is_empty() && cidrs.iter().all(|cidr| IpFamily::of(cidr.addr()) != **family)
-    };
-    for family in config.families.iter().filter(lacks) {
+    if cidrs.is_empty() {
+        return;
+    }
+
+    for family in &config.families {
+        if cidrs.iter().any(|cidr| IpFamily::of(cidr.addr()) == *family) {
+            continue;
+        }
         tracing::warn!(
             "this Node has no {family} pod CIDR, so its pods get no {family} address; drain it, delete the Node and reboot"
         );
@@ -182,6 +193,7 @@ impl Network {
             underlay,
             secondary.as_ref(),
         );
+
         let mac = plan.device.as_ref().map(|device| device.mac.to_string());
         let Err(error) = apply(&plan).await else { return self.publish(&nodes, mac, None).await };
         tracing::warn!(%error, "failed to sync the pod network; retrying");
@@ -220,6 +232,7 @@ impl Network {
         if published(MAC_ANNOTATION) == mac.as_ref() && published(KEY_ANNOTATION) == key.as_ref() {
             return SyncOutcome::Done;
         }
+
         let patch = json!({"metadata": {"annotations": {MAC_ANNOTATION: mac, KEY_ANNOTATION: key}}});
         let written = self.own.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await;
         if let Err(error) = &written {

@@ -62,6 +62,7 @@ impl NodeNetwork {
         let services = parse_cidrs(&ranges.services)?;
         let families: Vec<_> = pods.iter().map(|cidr| IpFamily::of(cidr.addr())).collect();
         let link = links::underlay(addresses[0]).await.map_err(NodeNetworkError::Address)?.link;
+
         let secondary = addresses.get(1).copied();
         let mut overlay = match backend.mode {
             Some(mode) => Some(Config::detect(node_name, mode, addresses[0], secondary, &families).await?),
@@ -98,9 +99,8 @@ impl NodeNetwork {
 
     /// The MTU of pod interfaces; `None` if another CNI plugin decides.
     pub fn pod_mtu(&self) -> Option<u32> {
-        self.overlay
-            .as_ref()
-            .map(|overlay| pod_mtu(overlay.mode, &overlay.underlay, overlay.families.contains(&IpFamily::V6)))
+        let overlay = self.overlay.as_ref()?;
+        Some(pod_mtu(overlay.mode, &overlay.underlay, overlay.families.contains(&IpFamily::V6)))
     }
 
     /// Why pods cannot reach other nodes at present, if the backend can tell.
@@ -127,6 +127,7 @@ impl NodeNetwork {
                 None => Ok(()),
             }
         };
+
         tokio::try_join!(guard, routes, overlay, async { firewall.await.map_err(NodeNetworkError::from) })
             .map(drop)
     }

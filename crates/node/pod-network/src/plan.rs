@@ -77,6 +77,7 @@ pub fn pod_mtu(mode: Mode, underlay: &Underlay, pods_have_ipv6: bool) -> u32 {
         Mode::Vxlan | Mode::Auto if underlay.address.is_ipv4() => OVERHEAD_IPV4,
         Mode::Vxlan | Mode::Auto => OVERHEAD_IPV6,
     };
+
     let fitting = link.saturating_sub(overhead);
     if pods_have_ipv6 { fitting.max(MIN_IPV6_MTU.min(link)) } else { fitting }
 }
@@ -148,13 +149,15 @@ pub fn dual_stack_plan<'a>(
 ) -> Plan {
     let nodes: Vec<&Node> = nodes.into_iter().collect();
     let pods_have_ipv6 = nodes.iter().any(|node| pod_cidrs(node).iter().any(|cidr| cidr.addr().is_ipv6()));
-    let device = mode.uses_vxlan().then(|| Device {
-        mac: vtep_mac(underlay.address),
-        mtu: pod_mtu(mode, underlay, pods_have_ipv6),
-        local: underlay.address,
-        addresses: BTreeSet::new(),
-    });
-    let mut plan = Plan { device, ..Plan::default() };
+    let mut plan = Plan::default();
+    if mode.uses_vxlan() {
+        plan.device = Some(Device {
+            mac: vtep_mac(underlay.address),
+            mtu: pod_mtu(mode, underlay, pods_have_ipv6),
+            local: underlay.address,
+            addresses: BTreeSet::new(),
+        });
+    }
 
     let mut claims = Claims::default();
     let mut others = BTreeMap::new();
@@ -183,31 +186,31 @@ pub fn dual_stack_plan<'a>(
         if endpoint.is_none() && (mode == Mode::Vxlan || secondary.is_none()) {
             continue;
         }
+
         for range in pod_cidrs(node) {
             if !claims.claim_cidr(range) {
                 continue;
             }
+
             let direct =
                 [underlay].into_iter().chain(secondary).find_map(|link| direct_route(node, range, link));
-            match (direct.filter(|_| mode.uses_direct_routes()), endpoint) {
-                (Some(route), _) => {
-                    plan.routes.insert(route);
-                }
-                (None, Some(endpoint)) if mode.uses_vxlan() => {
-                    if let Some(mac) = published_mac(node)
-                        && claims.claim_mac(mac, endpoint)
-                    {
-                        plan.add_tunnel(mac, endpoint, range);
-                    }
-                }
-                (None, _) => {}
+            if mode.uses_direct_routes()
+                && let Some(route) = direct
+            {
+                plan.routes.insert(route);
+            } else if mode.uses_vxlan()
+                && let Some(endpoint) = endpoint
+                && let Some(mac) = published_mac(node)
+                && claims.claim_mac(mac, endpoint)
+            {
+                plan.add_tunnel(mac, endpoint, range);
             }
         }
     }
     plan
 }
 
-/// The order in which Nodes claim. A new one must not displace an established one, and none can write its own age.
+/// Older Nodes claim CIDRs first, so that a new one cannot displace them. A node cannot forge its creation time.
 pub(crate) fn seniority(node: &Node) -> (Option<&Time>, Option<&str>) {
     (node.metadata.creation_timestamp.as_ref(), node.metadata.name.as_deref())
 }
@@ -242,14 +245,17 @@ impl Claims {
 fn published_mac(node: &Node) -> Option<MacAddress> {
     let mac = MacAddress::parse(node.metadata.annotations.as_ref()?.get(MAC_ANNOTATION)?)?;
     let is_group = mac.0[0] & 1 == 1;
-    (!is_group && mac != MacAddress::UNKNOWN).then_some(mac)
+    if is_group || mac == MacAddress::UNKNOWN { None } else { Some(mac) }
 }
 
 /// The route to a pod CIDR of a node that has an address in the link's subnet.
 fn direct_route(node: &Node, range: IpNet, link: &Underlay) -> Option<Route> {
     let gateway = internal_ip(node, range.addr().is_ipv4())?;
-    let is_on_link = IpNet::new(link.address, link.prefix).is_ok_and(|subnet| subnet.contains(&gateway));
-    is_on_link.then(|| Route { destination: range, gateway, link: link.link.clone() })
+    let subnet = IpNet::new(link.address, link.prefix).ok()?;
+    if !subnet.contains(&gateway) {
+        return None;
+    }
+    Some(Route { destination: range, gateway, link: link.link.clone() })
 }
 
 impl Plan {

@@ -12,34 +12,46 @@ const EXTERNAL_MARK: &str = "0x4000/0x4000";
 /// The rules for one built-in chain.
 pub(super) struct Chain {
     built_in: &'static str,
-    /// Comments and matches. Rules are compared by comment, because `iptables-save` rewrites matches.
-    rules: Vec<(String, String)>,
+    rules: Vec<AcceptRule>,
+}
+
+struct AcceptRule {
+    /// Rules are compared by comment, because `iptables-save` rewrites matches.
+    comment: String,
+    matches: String,
 }
 
 /// The chains of one family.
 pub(super) fn chains(family: IpFamily, bridge: &str, services: &[IpNet], dns: &[IpAddr]) -> [Chain; 2] {
     let translated = "-m conntrack --ctstate DNAT";
     let mut forward = vec![
-        (format!("from pods on {bridge}"), format!("-i {bridge}")),
-        (format!("to pods on {bridge}"), format!("-o {bridge}")),
-        (
-            "through external Service addresses".to_owned(),
-            format!("{translated} -m connmark --mark {EXTERNAL_MARK}"),
-        ),
+        AcceptRule { comment: format!("from pods on {bridge}"), matches: format!("-i {bridge}") },
+        AcceptRule { comment: format!("to pods on {bridge}"), matches: format!("-o {bridge}") },
+        AcceptRule {
+            comment: "through external Service addresses".to_owned(),
+            matches: format!("{translated} -m connmark --mark {EXTERNAL_MARK}"),
+        },
     ];
+
     // The cluster DNS and some endpoints, such as the API server, are on the node itself.
     let mut input = Vec::new();
     for cidr in services.iter().filter(|cidr| IpFamily::of(cidr.addr()) == family) {
         let through = format!("{translated} --ctorigdst {}", cidr.trunc());
-        input.push((format!("from pods through Services in {cidr}"), format!("-i {bridge} {through}")));
-        forward.push((format!("through Services in {cidr}"), through));
+        input.push(AcceptRule {
+            comment: format!("from pods through Services in {cidr}"),
+            matches: format!("-i {bridge} {through}"),
+        });
+        forward.push(AcceptRule { comment: format!("through Services in {cidr}"), matches: through });
     }
     for address in dns.iter().filter(|address| IpFamily::of(**address) == family) {
-        input.extend(["udp", "tcp"].map(|protocol| {
-            let matches = format!("-i {bridge} -d {address} -p {protocol} --dport 53");
-            (format!("from pods to the cluster DNS at {address} over {protocol}"), matches)
-        }));
+        for protocol in ["udp", "tcp"] {
+            input.push(AcceptRule {
+                comment: format!("from pods to the cluster DNS at {address} over {protocol}"),
+                matches: format!("-i {bridge} -d {address} -p {protocol} --dport 53"),
+            });
+        }
     }
+
     [Chain { built_in: "FORWARD", rules: forward }, Chain { built_in: "INPUT", rules: input }]
 }
 
@@ -53,32 +65,39 @@ pub(super) fn repair_script(saved: &str, chains: &[Chain]) -> Option<String> {
         let jump = format!("-j {name}");
         let others: Vec<&str> = existing.iter().copied().filter(|rule| *rule != jump).collect();
         let default_verdict_at = others.iter().position(|rule| is_default_verdict(rule));
+
         let has_line = |start: String| saved.lines().any(|line| line.starts_with(&start));
         let drops = default_verdict_at.is_some() || has_line(format!(":{built_in} DROP"));
         if !has_line(format!(":{name} ")) && (!drops || rules.is_empty()) {
             continue;
         }
+
         let comments = rules_of(saved, &name).into_iter().map(|rule| rule.split('"').nth(1));
-        if !comments.eq(rules.iter().map(|(comment, _)| Some(comment.as_str()))) {
+        if !comments.eq(rules.iter().map(|rule| Some(rule.comment.as_str()))) {
             declarations += &format!(":{name} - [0:0]\n");
-            for (comment, matches) in rules {
+            for AcceptRule { comment, matches } in rules {
                 commands += &format!("-A {name} {matches} -m comment --comment \"{comment}\" -j ACCEPT\n");
             }
         }
+
         let default_verdict_at = default_verdict_at.unwrap_or(others.len());
         let jumps = existing.len() - others.len();
-        let jump_at = existing.iter().position(|rule| *rule == jump).filter(|_| jumps == 1);
         // Other programs keep their own accepting rules last too; competing with them would never end.
-        let in_place = jump_at
-            .and_then(|jump_at| others.get(jump_at..default_verdict_at))
-            .is_some_and(|later| later.iter().all(|rule| cannot_drop(rule)));
-        if !in_place {
-            commands += &format!("-D {built_in} {jump}\n").repeat(jumps);
-            commands += &format!("-I {built_in} {} {jump}\n", default_verdict_at + 1);
+        if jumps == 1
+            && let Some(jump_at) = existing.iter().position(|rule| *rule == jump)
+            && let Some(later) = others.get(jump_at..default_verdict_at)
+            && later.iter().all(|rule| cannot_drop(rule))
+        {
+            continue;
         }
+        commands += &format!("-D {built_in} {jump}\n").repeat(jumps);
+        commands += &format!("-I {built_in} {} {jump}\n", default_verdict_at + 1);
     }
-    (!declarations.is_empty() || !commands.is_empty())
-        .then(|| format!("*filter\n{declarations}{commands}COMMIT\n"))
+
+    if declarations.is_empty() && commands.is_empty() {
+        return None;
+    }
+    Some(format!("*filter\n{declarations}{commands}COMMIT\n"))
 }
 
 fn rules_of<'a>(saved: &'a str, chain: &str) -> Vec<&'a str> {
@@ -95,6 +114,7 @@ fn is_default_verdict(rule: &str) -> bool {
         Some(rest) => rest.split_once(' ').map_or("", |(_, target)| target),
         None => rule,
     };
+
     let ufw = target.strip_prefix("-j ufw-").or(target.strip_prefix("-j ufw6-"));
     ["-j DROP", "-j REJECT"].contains(&target)
         || target.starts_with("-j REJECT --")

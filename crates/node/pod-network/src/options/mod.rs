@@ -41,7 +41,10 @@ fn parse_flannel_backend(text: &str) -> Result<FlannelBackend> {
 impl BackendFlags {
     /// How Skiff's pod network reaches other nodes; `None` if another CNI plugin provides the network.
     pub fn mode(&self) -> Option<Mode> {
-        self.flannel_backend.map_or(Some(self.pod_network.mode()), |backend| backend.0)
+        match self.flannel_backend {
+            Some(FlannelBackend(mode)) => mode,
+            None => Some(self.pod_network.mode()),
+        }
     }
 
     /// The UDP port of WireGuard, if that is the backend.

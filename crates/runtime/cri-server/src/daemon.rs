@@ -63,6 +63,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
         entropy,
         layout,
     });
+
     // Clients that connect meanwhile wait, and never see a partial list.
     let socket = &config.socket;
     let listener = listen(socket).with_context(|| format!("failed to listen on {}", socket.display()))?;
@@ -95,25 +96,28 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
     host::files::create_dir_if_missing(root, 0o700)?;
     let lock = host::lock::open_private(&root.join("lock"))?;
     lock.try_lock().context("another runtime is using it")?;
+
     ensure!(
         host::mount::filesystem_of(root)? != "overlay",
         "it is on overlayfs, which cannot hold the layers of images; put the data directory on a volume"
     );
+    let mount_flags = offload::in_place(|| rustix::fs::statvfs(root))?.f_flag;
     ensure!(
-        !offload::in_place(|| rustix::fs::statvfs(root))?
-            .f_flag
-            .contains(rustix::fs::StatVfsMountFlags::NOEXEC),
+        !mount_flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC),
         "its file system is mounted with noexec"
     );
+
     let layout = Layout::new(root.real_path()?);
     for directory in [layout.sandboxes(), layout.containers(), layout.programs(), layout.execs()] {
         host::files::create_dir(&directory, 0o700)?;
     }
+
     // In memory, so that exec probes neither wear the disk nor fail when it is full.
     rootfs::unmount(&layout.execs())?;
     offload::in_place(|| {
         rustix::mount::mount("tmpfs", layout.execs(), "tmpfs", rustix::mount::MountFlags::NOEXEC, c"mode=700")
     })?;
+
     // Sandboxes share this root read-only, so their mount points must exist.
     for directory in ["", "dev", "proc", "sys"] {
         host::files::create_dir(&layout.pause_root().join(directory), 0o755)?;
@@ -139,7 +143,8 @@ fn listen(socket: &Path) -> Result<UnixListener> {
         );
         offload::fs::remove_file(socket)?;
     }
-    // Whoever can connect is root, so the socket must not be open even for a moment.
+
+    // Access to the socket amounts to root, so it must not be open to others even for a moment.
     let mask = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
     let listener = UnixListener::bind(socket);
     rustix::process::umask(mask);

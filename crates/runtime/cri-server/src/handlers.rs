@@ -51,12 +51,13 @@ impl Handlers {
                 by_name.insert(name.to_owned(), external_handler(&program).await?);
             }
         }
+
         for (name, program) in configured {
-            let found = host::access::find_program(&program);
-            let found =
-                found.with_context(|| format!("the OCI runtime {} is not installed", program.display()))?;
+            let found = host::access::find_program(&program)
+                .with_context(|| format!("the OCI runtime {} is not installed", program.display()))?;
             by_name.insert(name, external_handler(&found).await?);
         }
+
         let own_binary = mountable_binary(layout)?;
         Ok(Self { by_name, own_binary, monitor: layout.monitor(), external_state: layout.oci_state() })
     }
@@ -81,9 +82,13 @@ impl Handlers {
                 Command::new(executable.path()).args([oci_runtime::SUBCOMMAND, "--bundle"]).args([bundle]);
             return Ok((command, Some(executable)));
         };
+
         let state = self.external_state.join(Path::new(program).file_name().unwrap_or_default());
-        let command = Command::new(program).args(["--root"]).args([state]);
-        Ok((command.args(instance.is_systemd_scope().then_some("--systemd-cgroup")), None))
+        let mut command = Command::new(program).args(["--root"]).args([state]);
+        if instance.is_systemd_scope() {
+            command = command.args(["--systemd-cgroup"]);
+        }
+        Ok((command, None))
     }
 
     /// Runs a subcommand that starts no process, with the ID and then `after_id`.
@@ -128,12 +133,17 @@ impl Handlers {
             // Without `--bundle`, external runtimes take the working directory.
             command = command.args(["run"]);
         }
+
         let in_foreground = hides_processes(instance) && !matches!(start, Start::Sandbox);
-        command = command.args((is_external && !in_foreground).then_some("--detach"));
+        if is_external && !in_foreground {
+            command = command.args(["--detach"]);
+        }
         command = command.args(["--pid-file"]).args([directory.join(PID_FILE)]).args([&instance.id]);
 
         let mut args = monitor_flags(start);
-        args.extend(in_foreground.then(|| "--foreground".into()));
+        if in_foreground {
+            args.push("--foreground".into());
+        }
         args.extend(["--".into(), command.program.into()]);
         args.extend(command.args);
         let socket = host::containers::spawn_monitor(
@@ -143,9 +153,10 @@ impl Handlers {
             executable.as_ref().map(AsFd::as_fd),
         )
         .context("failed to start a monitor")?;
+
         let mut connection = Connection::new(socket);
-        let status = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
-        let status = status.context("the OCI runtime did not finish")??;
+        let reported = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
+        let status = reported.context("the OCI runtime did not finish")??;
         Ok((status.context("the monitor exited; see the runtime's log")?, connection))
     }
 }
@@ -163,9 +174,14 @@ fn monitor_flags(start: Start<'_>) -> Vec<OsString> {
         Start::Exec { .. } => "exec".into(),
         Start::ExecSync { .. } => "exec-sync".into(),
     }];
+
     if let Start::Container { stdin, terminal, .. } | Start::Exec { stdin, terminal, .. } = start {
-        flags.extend(stdin.then(|| "--stdin".into()));
-        flags.extend(terminal.then(|| "--terminal".into()));
+        if stdin {
+            flags.push("--stdin".into());
+        }
+        if terminal {
+            flags.push("--terminal".into());
+        }
     }
     if let Start::Container { log, oom_events, .. } = start {
         if !log.is_empty() {
@@ -179,10 +195,11 @@ fn monitor_flags(start: Start<'_>) -> Vec<OsString> {
 }
 
 async fn external_handler(program: &Path) -> Result<Handler> {
-    // One that cannot list its features is too old to have this one, and would ignore the mount option.
+    // A runtime that cannot list its features is too old for recursive read-only mounts, and would ignore the option.
     let listed = LinuxRunner.run(&Command::new(program).args(["features"])).await;
     let recursive_read_only_mounts =
         listed.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("\"rro\""));
+
     let program =
         std::path::absolute(program)?.to_str().context("an OCI runtime's path is not UTF-8")?.to_owned();
     let features = RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces: false };
@@ -193,6 +210,7 @@ async fn external_handler(program: &Path) -> Result<Handler> {
 fn mountable_binary(layout: &Layout) -> Result<PathBuf> {
     let Err(error) = ProtectedExecutable::new(Path::new(OWN_BINARY)) else { return Ok(OWN_BINARY.into()) };
     tracing::info!(error = format!("{error:#}"), "copying the binary, which cannot be mounted where it is");
+
     let copy = layout.programs().join("skiff");
     let unfinished = copy.with_extension("new");
     offload::fs::copy(OWN_BINARY, &unfinished)?;

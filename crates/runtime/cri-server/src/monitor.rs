@@ -104,6 +104,7 @@ pub enum Delivery {
 pub async fn request(directory: &Path, kind: u8, payload: &[u8]) -> Result<Delivery> {
     let Some(mut connection) = Connection::open(directory).await? else { return Ok(Delivery::MonitorExited) };
     connection.writer.send(kind, payload).await?;
+
     let Some(error) = connection.reader.next_of_kind(kind::RESPONSE).await? else {
         return Ok(Delivery::MonitorExited);
     };

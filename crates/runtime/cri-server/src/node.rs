@@ -43,20 +43,24 @@ impl Node {
         let capabilities: Capabilities =
             effective.iter_names().filter_map(|(name, _)| name.parse().ok()).collect();
         ensure!(capabilities.contains(&Capability::SysAdmin), "the container runtime must run as root");
+
         let is_in_user_namespace = image_store::Store::uses_user_xattrs();
         if capabilities.contains(&Capability::SysResource) && !is_in_user_namespace {
             offload::fs::write(OOM_SCORE_FILE, OWN_OOM_SCORE).context("failed to lower the OOM score")?;
         }
+
         let has_selinux = host::kernel_features::has_container_selinux();
         if has_selinux {
             tracing::warn!(
                 "SELinux does not confine the containers of the built-in runtime; containerd applies labels"
             );
         }
+
         let cgroups = Path::new(MOUNT_POINT);
         let controllers = offload::fs::read_to_string(cgroups.join("cgroup.controllers")).unwrap_or_default();
         let has_hugetlb = controllers.contains("hugetlb") || cgroups.join("hugetlb").is_present();
         let uid_map = offload::fs::read_to_string("/proc/self/uid_map")?;
+
         Ok(Self {
             boot_id: host::system::machine()?.boot_id,
             cgroup_driver,
@@ -88,13 +92,14 @@ impl Node {
             !parent.split('/').any(|name| matches!(name, "" | "." | "..")),
             "invalid cgroup parent {parent:?}"
         );
+
         let path = match parent.rsplit('/').next().and_then(|name| name.strip_suffix(".slice")) {
             Some(slice) => {
                 Driver::Systemd.container_path(&Driver::Systemd.cgroup_path(&slice.replace('-', "/")), id)
             }
             None => Driver::Cgroupfs.container_path(&format!("/{parent}"), id),
         };
-        Ok(self.hierarchy.as_ref().map(|_| path))
+        Ok(if self.hierarchy.is_some() { Some(path) } else { None })
     }
 
     /// The file that counts a container's OOM kills.
@@ -110,9 +115,10 @@ impl Node {
 
     /// Kills the remaining processes of a sandbox or container, and removes its cgroup. There are some if it shared a PID namespace.
     pub async fn remove_cgroup(&self, instance: &Instance) -> Result<()> {
-        let Some((hierarchy, cgroup)) = self.hierarchy.as_ref().zip(instance.cgroup.as_ref()) else {
+        let (Some(hierarchy), Some(cgroup)) = (&self.hierarchy, &instance.cgroup) else {
             return Ok(());
         };
+
         let deadline = tokio::time::Instant::now() + KILL_TIMEOUT;
         let mut backoff = Backoff::from_millis(2, 200);
         loop {
@@ -129,6 +135,7 @@ impl Node {
                 Err(error) => return Err(error.context(format!("failed to remove the cgroup {cgroup}"))),
             }
         }
+
         if instance.is_systemd_scope() {
             host::cgroup::stop_scope(cgroup).await?;
         }

@@ -33,6 +33,7 @@ impl Mounter<'_> {
         let root = self.create_directory(ROOTFS)?;
         let upper = self.create_directory(UPPER)?;
         self.create_directory("work")?;
+
         let directory = File::open(self.directory)?;
         self.with_layers(layers, |lower| {
             // The upper directory gives `/` its owner and mode.
@@ -48,6 +49,7 @@ impl Mounter<'_> {
             ];
             mount_overlay(lower, &root, MountFlags::empty(), options)
         })?;
+
         offload::in_place(|| {
             rustix::mount::mount_change(&root, rustix::mount::MountPropagationFlags::PRIVATE)
         })?;
@@ -119,10 +121,12 @@ impl Mounter<'_> {
             mount(&lower)
         };
         let Some(user_namespace) = &self.user_namespace else { return mount_from(&self.layers_directory) };
+
         let tree = mount_attributes::clone_tree(&self.layers_directory)?;
         mount_attributes::map_ids(&tree, user_namespace)?;
         let mapped = self.create_directory("mapped-layers")?;
         mount_attributes::attach(&tree, &mapped)?;
+
         let mounted = mount_from(&mapped);
         // The overlay keeps its own reference.
         unmount(&mapped)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
-use cri::messages::{ContainerEventResponse, ContainerEventType};
+use cri::messages::{ContainerEventResponse, ContainerEventType, ContainerStatus};
 use tokio::sync::broadcast;
 use tokio_util::task::TaskTracker;
 
@@ -55,6 +55,10 @@ impl Runtime {
         self.containers.filter(|container| container.record.sandbox_id == sandbox_id)
     }
 
+    pub fn container_statuses(&self, sandbox_id: &str) -> Vec<ContainerStatus> {
+        self.containers_of(sandbox_id).iter().map(|container| container.to_cri()).collect()
+    }
+
     /// Announces a change of a container, or of the sandbox itself.
     pub fn publish(&self, sandbox_id: &str, id: &str, change: ContainerEventType) {
         let event = ContainerEventResponse {
@@ -62,12 +66,9 @@ impl Runtime {
             container_event_type: change.into(),
             created_at: self.now(),
             pod_sandbox_status: self.sandboxes.get(sandbox_id).ok().map(|sandbox| sandbox.to_cri()),
-            containers_statuses: self
-                .containers_of(sandbox_id)
-                .iter()
-                .map(|container| container.to_cri())
-                .collect(),
+            containers_statuses: self.container_statuses(sandbox_id),
         };
+
         if self.events.send(Arc::new(event)).is_err() {
             tracing::trace!(id, "no client is subscribed to container events");
         }

@@ -66,7 +66,7 @@ async fn create(
     spec: oci_spec::runtime::Spec,
 ) -> Result<()> {
     let id = record.instance.id.clone();
-    with_copies(record, directory, move |record, directory| {
+    run_blocking(record, directory, move |record, directory| {
         host::files::create_dir(directory, 0o700)?;
         // First, so that whatever follows can be undone after a crash.
         records::write(directory, record)?;
@@ -91,10 +91,11 @@ async fn create(
     let (status, _) = runtime.handlers.start(&record.instance, directory, Start::Sandbox).await?;
     ensure!(status.error.is_empty(), "failed to start sandbox {id:?}: {}", status.error);
     record.process = Identity::of(status.pid).context("the sandbox's process exited at once")?.to_string();
-    with_copies(record, directory, |record, directory| records::write(directory, record)).await
+    run_blocking(record, directory, |record, directory| records::write(directory, record)).await
 }
 
-async fn with_copies(
+/// Runs `work` on a thread that may block, with copies of the record and the path.
+async fn run_blocking(
     record: &SandboxRecord,
     directory: &Path,
     work: impl FnOnce(&SandboxRecord, &Path) -> Result<()> + Send + 'static,

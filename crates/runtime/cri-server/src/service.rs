@@ -47,6 +47,7 @@ pub fn build(runtime: &Arc<Runtime>) -> Service {
         .cancellable(path!("ListContainerStats"), stats::of_containers)
         .cancellable(path!("PodSandboxStats"), stats::of_sandbox)
         .cancellable(path!("ListPodSandboxStats"), stats::of_sandboxes);
+
     let runtime = runtime.clone();
     routes.service.stream(path!("GetContainerEvents"), move |(): ()| status::events(&runtime))
 }
@@ -94,6 +95,7 @@ impl Routes<'_> {
                     );
                 }
             }));
+
             response
                 .map(|response| response.unwrap_or_else(|_| Err(Status::internal("the operation panicked"))))
         });

@@ -25,7 +25,8 @@ fn enum_values() -> impl Iterator<Item = (i32, u8)> {
 /// The signal for a value of the CRI's enum.
 pub fn number(value: i32) -> Result<u8> {
     let found = enum_values().find(|(known, _)| *known == value);
-    Ok(found.with_context(|| format!("invalid stop signal {value}"))?.1)
+    let (_, signal) = found.with_context(|| format!("invalid stop signal {value}"))?;
+    Ok(signal)
 }
 
 /// The container's own stop signal, else the image's, as a value of the CRI's enum.
@@ -33,21 +34,25 @@ pub fn effective(requested: i32, of_image: &str) -> Result<i32> {
     if requested != 0 {
         return number(requested).map(|_| requested);
     }
+
     let signal = parse(&of_image.to_uppercase());
     let found = enum_values().find(|(_, number)| Some(*number) == signal);
-    Ok(found.with_context(|| format!("the image has the invalid stop signal {of_image:?}"))?.0)
+    let (value, _) = found.with_context(|| format!("the image has the invalid stop signal {of_image:?}"))?;
+    Ok(value)
 }
 
 fn parse(text: &str) -> Option<u8> {
     if text.is_empty() {
         return Some(TERM);
     }
+
     let name = text.strip_prefix("SIG").unwrap_or(text);
     for (prefix, base) in [("RTMIN", FIRST_REAL_TIME), ("RTMAX", LAST_REAL_TIME)] {
         if let Some(offset) = name.strip_prefix(prefix) {
             return base.checked_add_signed(if offset.is_empty() { 0 } else { offset.parse().ok()? });
         }
     }
+
     NAMED.iter().find(|(known, _)| *known == name).map(|(_, number)| *number).or(text.parse().ok())
 }
 

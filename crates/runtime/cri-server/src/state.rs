@@ -63,6 +63,7 @@ impl<T> Table<T> {
     /// Finds an ID by its start, as crictl prints it.
     pub fn find(&self, prefix: &str) -> Result<Option<Arc<T>>> {
         ensure!(!prefix.is_empty(), grpc::Status::invalid_argument(format!("the {} ID is empty", self.kind)));
+
         let by_id = self.by_id.lock();
         let mut matching = by_id.range(prefix.to_owned()..).take_while(|(id, _)| id.starts_with(prefix));
         let first = matching.next();
@@ -71,9 +72,10 @@ impl<T> Table<T> {
     }
 
     pub fn get(&self, prefix: &str) -> Result<Arc<T>> {
-        Ok(self
-            .find(prefix)?
-            .ok_or_else(|| grpc::Status::not_found(format!("{} {prefix:?} not found", self.kind)))?)
+        let Some(value) = self.find(prefix)? else {
+            bail!(grpc::Status::not_found(format!("{} {prefix:?} not found", self.kind)));
+        };
+        Ok(value)
     }
 
     pub fn filter(&self, matches: impl Fn(&T) -> bool) -> Vec<Arc<T>> {
@@ -139,8 +141,10 @@ impl Sandbox {
 
     pub fn to_cri(&self) -> PodSandboxStatus {
         let record = &self.record;
-        let mut ips = record.ips.iter().filter(|_| self.has_addresses.load(Ordering::Relaxed)).cloned();
+        let assigned: &[String] = if self.has_addresses.load(Ordering::Relaxed) { &record.ips } else { &[] };
+        let mut ips = assigned.iter().cloned();
         let ip = ips.next().unwrap_or_default();
+
         PodSandboxStatus {
             id: self.id().to_owned(),
             metadata: record.config.metadata.clone(),
@@ -216,6 +220,7 @@ impl Container {
         let record = &self.record;
         let config = &record.config;
         let status = self.status.borrow().clone();
+
         ContainerStatus {
             id: self.id().to_owned(),
             metadata: config.metadata.clone(),
@@ -244,10 +249,12 @@ impl Container {
 }
 
 fn state_of(status: &Status) -> ContainerState {
-    match status {
-        _ if status.has_finished() => ContainerState::ContainerExited,
-        Status { started_at: 0, .. } => ContainerState::ContainerCreated,
-        _ => ContainerState::ContainerRunning,
+    if status.has_finished() {
+        ContainerState::ContainerExited
+    } else if status.started_at == 0 {
+        ContainerState::ContainerCreated
+    } else {
+        ContainerState::ContainerRunning
     }
 }
 

@@ -41,6 +41,7 @@ pub async fn of_containers(
             && container.record.sandbox_id.starts_with(&filter.pod_sandbox_id)
             && has_labels(&container.record.config.labels, &filter.label_selector)
     });
+
     blocking(move || {
         Ok(ListContainerStatsResponse { stats: measure_all(&runtime, &containers, measure_container) })
     })
@@ -65,6 +66,7 @@ pub async fn of_sandboxes(
             && sandbox.id().starts_with(&filter.id)
             && has_labels(&sandbox.record.config.labels, &filter.label_selector)
     });
+
     blocking(move || {
         Ok(ListPodSandboxStatsResponse { stats: measure_all(&runtime, &sandboxes, measure_sandbox) })
     })
@@ -73,10 +75,14 @@ pub async fn of_sandboxes(
 
 /// One that fails, usually because it has just been removed, must not hide the others from eviction.
 fn measure_all<T, S>(runtime: &Runtime, all: &[Arc<T>], measure: fn(&Runtime, &T) -> Result<S>) -> Vec<S> {
-    let report = |error: &anyhow::Error| {
-        tracing::info!(error = format!("{error:#}"), "failed to measure resource usage")
-    };
-    all.iter().filter_map(|one| measure(runtime, one).inspect_err(report).ok()).collect()
+    let mut measured = Vec::new();
+    for subject in all {
+        match measure(runtime, subject) {
+            Ok(stats) => measured.push(stats),
+            Err(error) => tracing::info!(error = format!("{error:#}"), "failed to measure resource usage"),
+        }
+    }
+    measured
 }
 
 fn count(value: u64) -> Option<UInt64Value> {
@@ -84,7 +90,7 @@ fn count(value: u64) -> Option<UInt64Value> {
 }
 
 fn cgroup_usage(runtime: &Runtime, cgroup: Option<&str>) -> Result<Option<Usage>> {
-    let Some((hierarchy, cgroup)) = runtime.node.hierarchy.as_ref().zip(cgroup) else { return Ok(None) };
+    let (Some(hierarchy), Some(cgroup)) = (&runtime.node.hierarchy, cgroup) else { return Ok(None) };
     Ok(hierarchy.usage(cgroup)?)
 }
 
@@ -92,6 +98,7 @@ fn measure_container(runtime: &Runtime, container: &Container) -> Result<Contain
     let config = &container.record.config;
     let usage = cgroup_usage(runtime, container.record.instance.cgroup.as_deref())?;
     let now = runtime.now();
+
     Ok(ContainerStats {
         attributes: Some(ContainerAttributes {
             id: container.id().to_owned(),
@@ -108,21 +115,12 @@ fn measure_container(runtime: &Runtime, container: &Container) -> Result<Contain
 fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxStats> {
     let config = &sandbox.record.config;
     let pause = sandbox.running_pause()?;
-    let pod_cgroup =
-        sandbox.record.instance.cgroup.as_ref().and_then(|cgroup| Some(cgroup.rsplit_once('/')?.0));
+    let pause_cgroup = sandbox.record.instance.cgroup.as_deref().unwrap_or_default();
+    let pod_cgroup = pause_cgroup.rsplit_once('/').map(|(parent, _)| parent);
     let usage = cgroup_usage(runtime, pod_cgroup)?;
     let timestamp = runtime.now();
-    let links = host::network::link_stats(Some(pause.pid.cast_unsigned()))?
-        .into_iter()
-        .filter(|link| link.link != "lo");
-    let interfaces = links.map(|link| NetworkInterfaceUsage {
-        name: link.link,
-        rx_bytes: count(link.received.bytes),
-        rx_errors: count(link.received.errors),
-        tx_bytes: count(link.sent.bytes),
-        tx_errors: count(link.sent.errors),
-    });
-    let (mut default, interfaces): (Vec<_>, _) = interfaces.partition(|interface| interface.name == "eth0");
+    let network = network_usage(pause.pid, timestamp)?;
+
     Ok(PodSandboxStats {
         attributes: Some(PodSandboxAttributes {
             id: sandbox.id().to_owned(),
@@ -133,27 +131,49 @@ fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxSta
         linux: Some(LinuxPodSandboxStats {
             cpu: usage.as_ref().map(|usage| cpu(usage, &sandbox.samples, timestamp)),
             memory: usage.as_ref().map(|usage| memory(usage, timestamp)),
-            network: Some(NetworkUsage { timestamp, default_interface: default.pop(), interfaces }),
+            network: Some(network),
             process: usage.map(|usage| ProcessUsage { timestamp, process_count: count(usage.processes) }),
             containers: measure_all(runtime, &runtime.containers_of(sandbox.id()), measure_container),
         }),
     })
 }
 
+fn network_usage(pause_pid: i32, timestamp: i64) -> Result<NetworkUsage> {
+    let mut usage = NetworkUsage { timestamp, default_interface: None, interfaces: Vec::new() };
+    for link in host::network::link_stats(Some(pause_pid.cast_unsigned()))? {
+        let interface = NetworkInterfaceUsage {
+            name: link.link,
+            rx_bytes: count(link.received.bytes),
+            rx_errors: count(link.received.errors),
+            tx_bytes: count(link.sent.bytes),
+            tx_errors: count(link.sent.errors),
+        };
+
+        match interface.name.as_str() {
+            "lo" => {}
+            "eth0" => usage.default_interface = Some(interface),
+            _ => usage.interfaces.push(interface),
+        }
+    }
+    Ok(usage)
+}
+
 /// The rate is that since the previous request.
 fn cpu(usage: &Usage, samples: &Mutex<Samples>, timestamp: i64) -> CpuUsage {
     let mut samples = samples.lock();
-    let rate = samples.cpu.and_then(|previous| {
-        let used = usage.cpu.total.checked_sub(previous.usage_core_nano_seconds?.value)?;
-        let rate =
-            (i128::from(used) * i128::from(SECOND)).checked_div((timestamp - previous.timestamp).into())?;
-        count(rate.try_into().ok()?)
-    });
+    let rate = samples.cpu.and_then(|previous| nano_cores_since(previous, usage.cpu.total, timestamp));
     *samples.cpu.insert(CpuUsage {
         timestamp,
         usage_core_nano_seconds: count(usage.cpu.total),
         usage_nano_cores: rate,
     })
+}
+
+fn nano_cores_since(previous: CpuUsage, total: u64, timestamp: i64) -> Option<UInt64Value> {
+    let used = total.checked_sub(previous.usage_core_nano_seconds?.value)?;
+    let elapsed = timestamp - previous.timestamp;
+    let rate = (i128::from(used) * i128::from(SECOND)).checked_div(elapsed.into())?;
+    count(rate.try_into().ok()?)
 }
 
 fn memory(usage: &Usage, timestamp: i64) -> MemoryUsage {
@@ -171,11 +191,12 @@ fn memory(usage: &Usage, timestamp: i64) -> MemoryUsage {
 
 fn writable_layer(runtime: &Runtime, container: &Container, timestamp: i64) -> Result<FilesystemUsage> {
     let known = container.samples.lock().writable_layer.clone();
-    if let Some(recent) =
-        known.filter(|known| (0..WRITABLE_LAYER_MAX_AGE).contains(&(timestamp - known.timestamp)))
+    if let Some(known) = known
+        && (0..WRITABLE_LAYER_MAX_AGE).contains(&(timestamp - known.timestamp))
     {
-        return Ok(recent);
+        return Ok(known);
     }
+
     let taken = host::disk_usage::taken(&container.directory.join(rootfs::UPPER))?;
     let usage = FilesystemUsage {
         timestamp,

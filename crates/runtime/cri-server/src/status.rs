@@ -41,6 +41,7 @@ pub async fn of_runtime(runtime: Arc<Runtime>, (): ()) -> Result<StatusResponse>
         network.reason = "NetworkPluginNotReady".to_owned();
         network.message = format!("Network plugin returns error: {error}");
     }
+
     Ok(StatusResponse {
         status: Some(RuntimeStatus { conditions: vec![ready("RuntimeReady"), network] }),
         info: StringMap::new(),
@@ -67,6 +68,7 @@ pub async fn list_sandboxes(
             && filter.state.as_ref().is_none_or(|wanted| wanted.state() == sandbox.state())
             && has_labels(&sandbox.record.config.labels, &filter.label_selector)
     });
+
     let items = sandboxes.iter().map(|sandbox| {
         let record = &sandbox.record;
         // The kubelet lists at every event, and a finished pod's annotations may have 256 KiB. Its status still has them.
@@ -76,6 +78,7 @@ pub async fn list_sandboxes(
             .annotations
             .iter()
             .filter(|(_, value)| !is_abridged || value.len() <= MAX_LISTED_ANNOTATION_BYTES);
+
         PodSandbox {
             id: record.instance.id.clone(),
             metadata: record.config.metadata.clone(),
@@ -100,6 +103,7 @@ pub async fn list_containers(
             && filter.state.as_ref().is_none_or(|wanted| wanted.state() == container.state())
             && has_labels(&container.record.config.labels, &filter.label_selector)
     });
+
     let containers = containers.iter().map(|container| {
         let record = &container.record;
         messages::Container {
@@ -129,14 +133,11 @@ pub async fn of_sandbox(
         let pid = sandbox.running_pause().map_or(0, |pause| pause.pid);
         info = verbose_info(sandbox.id(), pid, &sandbox.directory).await;
     }
+
     Ok(PodSandboxStatusResponse {
         status: Some(sandbox.to_cri()),
         info,
-        containers_statuses: runtime
-            .containers_of(sandbox.id())
-            .iter()
-            .map(|container| container.to_cri())
-            .collect(),
+        containers_statuses: runtime.container_statuses(sandbox.id()),
         timestamp: runtime.now(),
     })
 }
@@ -154,7 +155,7 @@ pub async fn of_container(
     Ok(ContainerStatusResponse { status: Some(container.to_cri()), info })
 }
 
-/// With containerd's keys, which `crictl inspect` prints and other tools read. A power cut may have cost the spec.
+/// With containerd's keys, which `crictl inspect` prints and other tools read. The spec may be missing after a power cut.
 async fn verbose_info(sandbox_id: &str, pid: i32, bundle: &Path) -> StringMap {
     let text = tokio::fs::read(bundle.join(oci_runtime::SPEC_FILE)).await.unwrap_or_default();
     let spec: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();

@@ -45,7 +45,9 @@ pub async fn port_forward_url(runtime: Arc<Runtime>, request: PortForwardRequest
 }
 
 /// The files of an exec, which are needed only until it has started.
-struct ExecDirectory(PathBuf);
+struct ExecDirectory {
+    path: PathBuf,
+}
 
 impl ExecDirectory {
     async fn create(
@@ -56,13 +58,14 @@ impl ExecDirectory {
     ) -> Result<Self> {
         container.running_pid()?;
         ensure!(!command.is_empty(), "no command specified");
+
         let bundle = container.directory.clone();
         let path = runtime.layout.execs().join(runtime.entropy.uuid());
         blocking(move || {
             let process = spec::container::exec_process(spec::read(&bundle)?, command, terminal)?;
             offload::fs::create_dir(&path)?;
-            let directory = Self(path);
-            offload::fs::write(directory.0.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
+            let directory = Self { path };
+            offload::fs::write(directory.path.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
             Ok(directory)
         })
         .await
@@ -71,8 +74,8 @@ impl ExecDirectory {
 
 impl Drop for ExecDirectory {
     fn drop(&mut self) {
-        if let Err(error) = host::remove::remove_tree(&self.0) {
-            tracing::warn!(%error, directory = %self.0.display(), "failed to remove the files of an exec");
+        if let Err(error) = host::remove::remove_tree(&self.path) {
+            tracing::warn!(%error, directory = %self.path.display(), "failed to remove the files of an exec");
         }
     }
 }
@@ -98,8 +101,10 @@ async fn start_exec(
     let owned_runtime = runtime.clone();
     runtime.operations.spawn_isolated(async move {
         let start = match kind {
-            ExecKind::Sync => Start::ExecSync { directory: &files.0 },
-            ExecKind::Streaming { stdin, terminal } => Start::Exec { directory: &files.0, stdin, terminal },
+            ExecKind::Sync => Start::ExecSync { directory: &files.path },
+            ExecKind::Streaming { stdin, terminal } => {
+                Start::Exec { directory: &files.path, stdin, terminal }
+            }
         };
         let started =
             owned_runtime.handlers.start(&container.record.instance, &container.directory, start).await;
@@ -154,8 +159,8 @@ pub async fn exec_sync(runtime: Arc<Runtime>, request: ExecSyncRequest) -> Resul
     let container = runtime.containers.get(&request.container_id)?;
     let mut connection = start_exec(&runtime, container.clone(), request.cmd, ExecKind::Sync).await?;
 
-    let seconds = u64::try_from(request.timeout).ok().filter(|seconds| *seconds > 0);
-    let limit = seconds.map_or(Duration::MAX, Duration::from_secs);
+    let limit =
+        if request.timeout > 0 { Duration::from_secs(request.timeout.unsigned_abs()) } else { Duration::MAX };
     let started = Instant::now();
     let mut output = CollectedOutput::default();
     let Ok(exited) = timeout(limit, output.collect_until_exit(&mut connection.reader)).await else {
@@ -244,6 +249,7 @@ async fn relay(
             }
         }
     };
+
     tokio::select! {
         exited = relay_output => exited,
         detached = relay_input(streams.input, &mut connection.writer, end_of_input) => detached.map(|()| None),
@@ -288,6 +294,7 @@ impl stream_server::Backend for Backend {
         let config = &container.record.config;
         let mut connection =
             Connection::open(&container.directory).await?.context("container is not running")?;
+
         // As in containerd: only with `stdinOnce` does the container see the end of the client's input.
         let owns_stdin = request.stdin && config.stdin_once && !config.tty;
         connection.writer.send(kind::ATTACH, &[owns_stdin.into()]).await?;

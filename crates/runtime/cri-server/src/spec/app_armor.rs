@@ -1,5 +1,7 @@
 //! A container's AppArmor profile.
 
+use std::path::{Path, PathBuf};
+
 use anyhow::{Context, Result, ensure};
 use cri::messages::{LinuxContainerSecurityContext, ProfileType};
 use host::process::{Command, LinuxRunner, Runner};
@@ -23,9 +25,7 @@ pub async fn prepare(node: &Node, context: &LinuxContainerSecurityContext) -> Re
         }
         _ if context.privileged => Ok(None),
         _ => {
-            let can_load = node.has_app_armor && !node.is_in_user_namespace;
-            let parsers = ["apparmor_parser", "/sbin/apparmor_parser"].into_iter();
-            let Some(parser) = parsers.filter(|_| can_load).find_map(host::access::find_program) else {
+            let Some(parser) = find_parser(node) else {
                 // As on containerd, only a pod that asks for the profile depends on it.
                 ensure!(
                     requested.is_none(),
@@ -33,10 +33,19 @@ pub async fn prepare(node: &Node, context: &LinuxContainerSecurityContext) -> Re
                 );
                 return Ok(None);
             };
+
             load_default(node, parser).await.context("failed to load the default AppArmor profile")?;
             Ok(Some(DEFAULT_NAME.to_owned()))
         }
     }
+}
+
+/// `None` if this node cannot load profiles.
+fn find_parser(node: &Node) -> Option<PathBuf> {
+    if !node.has_app_armor || node.is_in_user_namespace {
+        return None;
+    }
+    ["apparmor_parser", "/sbin/apparmor_parser"].into_iter().find_map(host::access::find_program)
 }
 
 async fn is_loaded(name: &str) -> Result<bool> {
@@ -46,8 +55,8 @@ async fn is_loaded(name: &str) -> Result<bool> {
         .any(|line| line.rsplit_once(" (").is_some_and(|(known, _)| known == name)))
 }
 
-/// Once in any case, since an earlier version's profile may be loaded, and again if `aa-remove-unknown` has removed it.
-async fn load_default(node: &Node, parser: std::path::PathBuf) -> Result<()> {
+/// Loads the profile on first use, since the kernel may have an earlier version's, and again if `aa-remove-unknown` has removed it.
+async fn load_default(node: &Node, parser: PathBuf) -> Result<()> {
     let mut has_loaded = node.has_loaded_app_armor_profile.lock().await;
     if !*has_loaded || !is_loaded(DEFAULT_NAME).await? {
         LinuxRunner
@@ -60,6 +69,6 @@ async fn load_default(node: &Node, parser: std::path::PathBuf) -> Result<()> {
 
 fn default_profile() -> String {
     // Under later ABIs, `network` no longer covers Unix sockets.
-    let has_abi = std::path::Path::new("/etc/apparmor.d/abi/3.0").is_present();
+    let has_abi = Path::new("/etc/apparmor.d/abi/3.0").is_present();
     format!("{}{DEFAULT_PROFILE}", if has_abi { "abi <abi/3.0>,\n" } else { "" })
 }

@@ -28,13 +28,13 @@ pub fn of_container(context: &LinuxContainerSecurityContext, all: &Capabilities)
     }
     let changes = context.capabilities.clone().unwrap_or_default();
     ensure!(changes.add_ambient_capabilities.is_empty(), "ambient capabilities are not supported");
-    let mut capabilities = match changes.add_capabilities.iter().any(|name| is_all(name)) {
-        true => all.clone(),
-        false => DEFAULT.into(),
-    };
+
+    let adds_all = changes.add_capabilities.iter().any(|name| is_all(name));
+    let mut capabilities = if adds_all { all.clone() } else { DEFAULT.into() };
     if changes.drop_capabilities.iter().any(|name| is_all(name)) {
         capabilities.clear();
     }
+
     capabilities.extend(parse(&changes.add_capabilities));
     for dropped in parse(&changes.drop_capabilities) {
         capabilities.remove(&dropped);

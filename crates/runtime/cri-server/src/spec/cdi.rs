@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use cri::messages::ContainerConfig;
 use oci_spec::runtime::{Hook, LinuxDevice, LinuxDeviceType, Spec};
 use offload::PathExt;
@@ -86,31 +86,42 @@ pub fn inject(spec: &mut Spec, config: &ContainerConfig) -> Result<()> {
     if names.is_empty() {
         return Ok(());
     }
+
     // One vendor's invalid file must not affect the devices of others.
     let mut problems = String::new();
     let files = read_files(&mut problems)?;
+
     let mut applied_files = BTreeSet::new();
     for name in names {
-        let mut found = files.iter().filter_map(|file| {
-            let local_name = name.strip_prefix(&file.kind)?.strip_prefix('=')?;
-            Some((file, file.devices.iter().find(|device| device.name == local_name)?))
-        });
-        let (file, device) =
-            found.next().with_context(|| format!("unresolvable CDI devices {name}{problems}"))?;
-        if let Some((other, _)) = found.next() {
-            ensure!(
-                other.path.parent() != file.path.parent(),
-                "both {:?} and {:?} define {name}",
-                file.path,
-                other.path
-            );
+        let (file, device) = find_device(&files, name)?
+            .with_context(|| format!("unresolvable CDI devices {name}{problems}"))?;
+        let describe_failure = || format!("failed to apply {:?}", file.path);
+
+        // A file's own edits apply once, however many of its devices are requested.
+        if let Some(common) = &file.container_edits
+            && applied_files.insert(&file.path)
+        {
+            apply(spec, common).with_context(describe_failure)?;
         }
-        let common = file.container_edits.as_ref().filter(|_| applied_files.insert(&file.path));
-        for edits in common.into_iter().chain([&device.container_edits]) {
-            apply(spec, edits).with_context(|| format!("failed to apply {:?}", file.path))?;
-        }
+        apply(spec, &device.container_edits).with_context(describe_failure)?;
     }
     Ok(())
+}
+
+/// Fails if two files of one directory define the device, since neither takes precedence.
+fn find_device<'a>(files: &'a [SpecFile], name: &str) -> Result<Option<(&'a SpecFile, &'a Device)>> {
+    let mut found = files.iter().filter_map(|file| {
+        let local_name = name.strip_prefix(&file.kind)?.strip_prefix('=')?;
+        Some((file, file.devices.iter().find(|device| device.name == local_name)?))
+    });
+    let Some((file, device)) = found.next() else { return Ok(None) };
+
+    if let Some((other, _)) = found.next()
+        && other.path.parent() == file.path.parent()
+    {
+        bail!("both {:?} and {:?} define {name}", file.path, other.path);
+    }
+    Ok(Some((file, device)))
 }
 
 fn read_files(problems: &mut String) -> Result<Vec<SpecFile>> {
@@ -144,16 +155,18 @@ fn apply(spec: &mut Spec, edits: &Edits) -> Result<()> {
             gids.push(*gid);
         }
     }
-    edits.device_nodes.iter().flatten().try_for_each(|node| add_device(spec, node))?;
-    edits.hooks.iter().flatten().try_for_each(|hook| add_hook(spec, hook))?;
+
+    for node in edits.device_nodes.iter().flatten() {
+        add_device(spec, node)?;
+    }
+    for hook in edits.hooks.iter().flatten() {
+        add_hook(spec, hook)?;
+    }
+
     let all = spec.mounts_mut().get_or_insert_default();
     for edit in edits.mounts.iter().flatten() {
-        let mut mount = mounts::new(
-            edit.r#type.as_deref().unwrap_or("bind"),
-            &edit.host_path,
-            &edit.container_path,
-            "bind",
-        );
+        let kind = edit.r#type.as_deref().unwrap_or("bind");
+        let mut mount = mounts::new(kind, &edit.host_path, &edit.container_path, "bind");
         mount.set_options(edit.options.clone());
         all.retain(|other| other.destination() != mount.destination());
         all.push(mount);
@@ -181,10 +194,12 @@ fn add_device(spec: &mut Spec, edit: &DeviceNode) -> Result<()> {
                 .with_context(|| format!("{host_path:?} is not a device node"))?;
         }
     }
+
     // Unless the file says otherwise, it belongs to the container's user.
     let user = process_mut(spec).user();
     node.set_uid(edit.uid.or(Some(user.uid()))).set_gid(edit.gid.or(Some(user.gid())));
     node.set_file_mode(edit.file_mode.map(|mode| mode & 0o7777).or(node.file_mode()));
+
     let permissions = match edit.permissions.as_deref() {
         None | Some("") => "rwm",
         Some("none") => "",
@@ -204,6 +219,7 @@ fn add_hook(spec: &mut Spec, edit: &NamedHook) -> Result<()> {
         "poststop" => hooks.poststop_mut(),
         name => bail!("unknown hook name {name:?}"),
     };
+
     let mut hook = Hook::default();
     hook.set_path(edit.path.clone())
         .set_args(edit.args.clone())

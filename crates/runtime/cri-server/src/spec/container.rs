@@ -21,6 +21,7 @@ pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
     let is_sandbox_privileged = sandbox.security_context().is_some_and(|context| context.privileged);
     ensure!(is_sandbox_privileged || !context.privileged, "no privileged container allowed in sandbox");
     super::refuse_selinux_labels(node, context.selinux_options.as_ref())?;
+
     let requested = config.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();
     let capabilities = capabilities::of_container(&context, &node.capabilities)?;
 
@@ -69,7 +70,11 @@ fn set_command(process: &mut Process, inputs: &Inputs<'_>) -> Result<()> {
     };
     process.set_args(Some(arguments(config, image)?)).set_cwd(super::container_path(directory));
     process.set_terminal(Some(config.tty));
-    let mut variables: Vec<String> = config.tty.then(|| TERMINAL_VARIABLE.to_owned()).into_iter().collect();
+
+    let mut variables = Vec::new();
+    if config.tty {
+        variables.push(TERMINAL_VARIABLE.to_owned());
+    }
     variables.push(format!("HOSTNAME={}", super::hostname(inputs.sandbox)));
     variables.extend(image.env.iter().cloned());
     variables.extend(config.envs.iter().map(|variable| format!("{}={}", variable.key, variable.value)));
@@ -89,6 +94,7 @@ fn arguments(config: &ContainerConfig, image: &ContainerDefaults) -> Result<Vec<
             all.extend(image.cmd.iter().cloned());
         }
     }
+
     all.extend(config.args.iter().cloned());
     ensure!(!all.is_empty(), "no command specified");
     Ok(all)
@@ -106,6 +112,7 @@ fn add_namespaces(
         user_namespace == inputs.sandbox.user_namespace(),
         "the container's user namespace differs from its sandbox's"
     );
+
     let mut join = |kind, pid| add_namespace(spec, kind, Some(path_of_process(pid, kind)));
     if inputs.sandbox.has_own_network() {
         join(LinuxNamespaceType::Network, inputs.pause_pid);
@@ -119,6 +126,7 @@ fn add_namespaces(
     } else {
         join(LinuxNamespaceType::Pid, inputs.target_pid.unwrap_or(inputs.pause_pid));
     }
+
     // A privileged container sees the host's cgroups.
     if inputs.node.has_cgroup_v2() && !context.privileged {
         add_namespace(spec, LinuxNamespaceType::Cgroup, None);

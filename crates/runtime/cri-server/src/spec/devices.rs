@@ -34,13 +34,16 @@ pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool) -> 
     if is_privileged {
         linux.set_devices(Some(find_below(Path::new("/dev"), "/dev".into())?));
     }
+
     for device in requested {
         let path = if device.container_path.is_empty() { &device.host_path } else { &device.container_path };
         let found = offload::fs::canonicalize(&device.host_path)
             .and_then(|host| find_below(&host, super::container_path(path)));
         let nodes = found.with_context(|| format!("failed to read the device {:?}", device.host_path))?;
         ensure!(!nodes.is_empty(), "{:?} is not a device node", device.host_path);
-        nodes.into_iter().try_for_each(|node| add(linux, node, &device.permissions))?;
+        for node in nodes {
+            add(linux, node, &device.permissions)?;
+        }
     }
     Ok(())
 }
@@ -51,11 +54,13 @@ pub fn add(linux: &mut Linux, node: LinuxDevice, permissions: &str) -> Result<()
         permissions.chars().all(|letter| "rwm".contains(letter)),
         "invalid device permissions {permissions:?}"
     );
+
     if node.typ() != LinuxDeviceType::P && !permissions.is_empty() {
         let mut rule = LinuxDeviceCgroup::from(&node);
         rule.set_access(Some(permissions.to_owned()));
         rules_mut(linux).push(rule);
     }
+
     let nodes = linux.devices_mut().get_or_insert_default();
     nodes.retain(|other| other.path() != node.path());
     nodes.push(node);
@@ -69,6 +74,7 @@ pub fn node_like(file: &Metadata, path: PathBuf) -> Option<LinuxDevice> {
         kind if kind.is_char_device() => LinuxDeviceType::C,
         _ => return None,
     };
+
     let mut node = LinuxDevice::default();
     node.set_path(path).set_typ(kind).set_file_mode(Some(file.mode() & 0o7777));
     node.set_major(rustix::fs::major(file.rdev()).into()).set_minor(rustix::fs::minor(file.rdev()).into());
@@ -82,6 +88,7 @@ fn find_below(host_path: &Path, path: PathBuf) -> io::Result<Vec<LinuxDevice>> {
     if !file.is_dir() {
         return Ok(node_like(&file, path).into_iter().collect());
     }
+
     let mut nodes = Vec::new();
     for entry in host_path.entries()? {
         let name = entry?.file_name();

@@ -87,6 +87,7 @@ fn read_limited(path: &Path) -> Result<Vec<u8>> {
         .read(true)
         .custom_flags(rustix::fs::OFlags::NONBLOCK.bits().cast_signed())
         .open(path)?;
+
     let mut bytes = Vec::new();
     file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_FILE_BYTES, "it is larger than {MAX_FILE_BYTES} bytes");
@@ -99,9 +100,11 @@ fn base(instance: &Instance, sandbox: &SandboxRecord, sandbox_directory: &Path) 
     spec.set_version("1.0.2".to_owned())
         .set_hostname(None)
         .set_annotations(Some(annotations(instance, sandbox)));
+
     let process = process_mut(&mut spec);
     process.set_rlimits(None).set_env(Some(vec![DEFAULT_PATH.to_owned()]));
     process.set_capabilities(Some(capabilities::to_sets(Default::default())));
+
     linux_mut(&mut spec).set_cgroups_path(cgroups_path(instance)).set_namespaces(None);
     add_namespace(&mut spec, LinuxNamespaceType::Mount, None);
     if let Some(users) = sandbox.user_namespace() {
@@ -155,7 +158,7 @@ fn id_mappings(ranges: &[IdMapping]) -> Result<Option<Vec<LinuxIdMapping>>> {
             LinuxIdMappingBuilder::default().container_id(range.container_id).host_id(range.host_id);
         mappings.push(builder.size(range.length).build()?);
     }
-    Ok(Some(mappings).filter(|mappings| !mappings.is_empty()))
+    Ok(if mappings.is_empty() { None } else { Some(mappings) })
 }
 
 /// Sets variables given as `NAME=value`. One that exists keeps its position, and a name alone removes it.
@@ -170,6 +173,7 @@ fn set_variables(process: &mut Process, variables: impl IntoIterator<Item = Stri
             None => env.push(variable),
         }
     }
+
     env.retain(|variable| variable.contains('='));
     process.set_env(Some(env));
 }

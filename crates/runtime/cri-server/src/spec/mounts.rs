@@ -32,13 +32,10 @@ fn standard(inputs: &Inputs<'_>, is_privileged: bool) -> Vec<Mount> {
     let access = if is_privileged { "rw" } else { "ro" };
     let tty_group = if inputs.node.has_single_id { "" } else { ",gid=5" };
     let mut mounts = of_sandbox();
-    mounts.push(new(
-        "devpts",
-        "devpts",
-        "/dev/pts",
-        &format!("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620{tty_group}"),
-    ));
+    let pts_options = format!("nosuid,noexec,newinstance,ptmxmode=0666,mode=0620{tty_group}");
+    mounts.push(new("devpts", "devpts", "/dev/pts", &pts_options));
     mounts.push(new("mqueue", "mqueue", "/dev/mqueue", "nosuid,noexec,nodev"));
+
     // Only the owner of a network namespace may mount its sysfs.
     if inputs.sandbox.user_namespace().is_some() && !inputs.sandbox.has_own_network() {
         mounts.push(new("bind", "/sys", "/sys", "rbind,rro,nosuid,noexec,nodev"));
@@ -46,12 +43,8 @@ fn standard(inputs: &Inputs<'_>, is_privileged: bool) -> Vec<Mount> {
         mounts.push(new("sysfs", "sysfs", "/sys", &format!("nosuid,noexec,nodev,{access}")));
     }
     if inputs.node.hierarchy.is_some() {
-        mounts.push(new(
-            "cgroup",
-            "cgroup",
-            "/sys/fs/cgroup",
-            &format!("nosuid,noexec,nodev,relatime,{access}"),
-        ));
+        let options = format!("nosuid,noexec,nodev,relatime,{access}");
+        mounts.push(new("cgroup", "cgroup", "/sys/fs/cgroup", &options));
     }
     mounts
 }
@@ -69,6 +62,7 @@ fn shared_by_pod(inputs: &Inputs<'_>, is_root_read_only: bool) -> Result<Vec<Vol
             ..Volume::default()
         });
     }
+
     let host_path = match inputs.sandbox.namespaces().ipc() {
         NamespaceMode::Node => "/dev/shm".to_owned(),
         _ => path_text(&inputs.sandbox_directory.join(SHARED_MEMORY))?,
@@ -104,12 +98,11 @@ pub fn add_all(spec: &mut Spec, inputs: &Inputs<'_>, context: &LinuxContainerSec
         mounts.push(bind(volume).with_context(|| format!("failed to mount {:?}", volume.host_path))?);
     }
     spec.set_mounts(Some(mounts));
-    if volumes.iter().any(|volume| volume.propagation() == MountPropagation::PropagationBidirectional) {
+
+    let has_propagation = |wanted| volumes.iter().any(|volume| volume.propagation() == wanted);
+    if has_propagation(MountPropagation::PropagationBidirectional) {
         linux_mut(spec).set_rootfs_propagation(Some("rshared".to_owned()));
-    } else if volumes
-        .iter()
-        .any(|volume| volume.propagation() == MountPropagation::PropagationHostToContainer)
-    {
+    } else if has_propagation(MountPropagation::PropagationHostToContainer) {
         linux_mut(spec).set_rootfs_propagation(Some("rslave".to_owned()));
     }
     Ok(())
@@ -143,12 +136,14 @@ fn bind(volume: &Volume) -> Result<Mount> {
             "rshared"
         }
     };
+
     let mut access = if volume.readonly { "ro" } else { "rw" };
     if volume.recursive_read_only {
         ensure!(volume.readonly, "recursive read-only mount conflicts with RW mount");
         ensure!(propagation == "rprivate", "recursive read-only mount needs private propagation");
         access = "rro";
     }
+
     let mut mount = new("bind", source, &volume.container_path, &format!("rbind,{propagation},{access}"));
     mount
         .set_uid_mappings(id_mappings(&volume.uid_mappings)?)

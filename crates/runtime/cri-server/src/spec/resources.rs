@@ -7,17 +7,19 @@ use oci_spec::runtime::{LinuxCpu, LinuxHugepageLimit, LinuxMemory, LinuxResource
 use crate::node::Node;
 
 fn if_set<T: Clone + Default + PartialEq>(value: &T) -> Option<T> {
-    (*value != T::default()).then(|| value.clone())
+    if *value == T::default() { None } else { Some(value.clone()) }
 }
 
 pub fn build(node: &Node, requested: &LinuxContainerResources) -> Result<LinuxResources> {
     let mut resources = LinuxResources::default();
     let Some(hierarchy) = &node.hierarchy else { return Ok(resources) };
+
     let mut cpu = LinuxCpu::default();
     cpu.set_shares(if_set(&requested.cpu_shares.try_into()?));
     cpu.set_period(if_set(&requested.cpu_period.try_into()?)).set_quota(if_set(&requested.cpu_quota));
     cpu.set_cpus(if_set(&requested.cpuset_cpus)).set_mems(if_set(&requested.cpuset_mems));
     resources.set_cpu(Some(cpu));
+
     if let Some(limit) = if_set(&requested.memory_limit_in_bytes) {
         // This limit is on memory and swap together, so by default there is no swap.
         let with_swap = if_set(&requested.memory_swap_limit_in_bytes).unwrap_or(limit);
@@ -25,11 +27,15 @@ pub fn build(node: &Node, requested: &LinuxContainerResources) -> Result<LinuxRe
         memory.set_limit(Some(limit)).set_swap(hierarchy.limits_swap().then_some(with_swap));
         resources.set_memory(Some(memory));
     }
-    for pages in requested.hugepage_limits.iter().filter(|_| node.limits_huge_pages) {
-        let mut limit = LinuxHugepageLimit::default();
-        limit.set_page_size(pages.page_size.clone()).set_limit(pages.limit.try_into()?);
-        resources.hugepage_limits_mut().get_or_insert_default().push(limit);
+
+    if node.limits_huge_pages {
+        for pages in &requested.hugepage_limits {
+            let mut limit = LinuxHugepageLimit::default();
+            limit.set_page_size(pages.page_size.clone()).set_limit(pages.limit.try_into()?);
+            resources.hugepage_limits_mut().get_or_insert_default().push(limit);
+        }
     }
+
     for (file, value) in &requested.unified {
         ensure!(node.has_cgroup_v2(), "the cgroup setting {file:?} needs cgroup v2");
         ensure!(!file.contains('/'), "invalid cgroup setting {file:?}");
@@ -46,6 +52,7 @@ pub fn merge(current: &LinuxContainerResources, update: &LinuxContainerResources
         if update.memory_limit_in_bytes == 0 { current.memory_swap_limit_in_bytes } else { 0 };
     let mut unified = current.unified;
     unified.extend(update.unified.clone());
+
     LinuxContainerResources {
         cpu_period: if_set(&update.cpu_period).unwrap_or(current.cpu_period),
         cpu_quota: if_set(&update.cpu_quota).unwrap_or(current.cpu_quota),

@@ -20,19 +20,22 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
     let context = record.security_context().cloned().unwrap_or_default();
     let namespaces = record.namespaces();
     super::refuse_selinux_labels(node, context.selinux_options.as_ref())?;
-    namespaces.userns_options.as_ref().map(validate_user_namespace).transpose()?;
+    if let Some(options) = &namespaces.userns_options {
+        validate_user_namespace(options)?;
+    }
+
     let mut spec = super::base(&record.instance, record, directory)?;
     super::set_root(&mut spec, root, true);
     spec.set_mounts(Some(mounts::of_sandbox()));
 
-    let mapped_ids = record.user_namespace().map(|users| users.uids[0].length.min(users.gids[0].length));
-    let default_id = if node.has_single_id { 0 } else { PAUSE_USER.min(mapped_ids.unwrap_or(u32::MAX) - 1) };
+    let default_id = i64::from(default_pause_user(node, record));
+    let uid = users::id(context.run_as_user.map_or(default_id, |user| user.value))?;
+    let gid = users::id(context.run_as_group.map_or(default_id, |group| group.value))?;
     let process = process_mut(&mut spec);
     process
         .set_args(Some(vec!["/pause".to_owned()]))
         .set_oom_score_adj(Some(OOM_SCORE.max(node.lowest_oom_score)));
-    process.user_mut().set_uid(context.run_as_user.map_or(Ok(default_id), |user| users::id(user.value))?);
-    process.user_mut().set_gid(context.run_as_group.map_or(Ok(default_id), |group| users::id(group.value))?);
+    process.user_mut().set_uid(uid).set_gid(gid);
 
     if record.has_own_network() {
         add_namespace(&mut spec, LinuxNamespaceType::Network, Some(directory.join(NETWORK_NAMESPACE)));
@@ -45,6 +48,7 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
     if namespaces.pid() != NamespaceMode::Node {
         add_namespace(&mut spec, LinuxNamespaceType::Pid, None);
     }
+
     let limits = LinuxContainerResources { cpu_shares: MIN_CPU_SHARES, ..LinuxContainerResources::default() };
     let linux = linux_mut(&mut spec);
     linux.set_sysctl(Some(sysctls(node, record))).set_resources(Some(resources::build(node, &limits)?));
@@ -54,6 +58,17 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
         linux.set_seccomp(Some(seccomp::default_profile(&Default::default())?));
     }
     Ok(spec)
+}
+
+/// [`PAUSE_USER`], or the highest mapped ID if the user namespace does not reach that far.
+fn default_pause_user(node: &Node, record: &SandboxRecord) -> u32 {
+    if node.has_single_id {
+        return 0;
+    }
+    let Some(users) = record.user_namespace() else { return PAUSE_USER };
+
+    let mapped_ids = users.uids[0].length.min(users.gids[0].length);
+    PAUSE_USER.min(mapped_ids - 1)
 }
 
 fn validate_user_namespace(options: &UserNamespace) -> Result<()> {

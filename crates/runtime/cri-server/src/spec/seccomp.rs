@@ -43,8 +43,11 @@ const NAMESPACE_FLAGS: u64 = 0x7e02_0000;
 
 /// A seccomp or AppArmor profile, from its field or else from the deprecated text.
 pub fn requested_profile(field: Option<&SecurityProfile>, text: &str) -> Result<Option<SecurityProfile>> {
+    if field.is_some() || text.is_empty() {
+        return Ok(field.cloned());
+    }
+
     let kind = match text {
-        _ if field.is_some() || text.is_empty() => return Ok(field.cloned()),
         "runtime/default" | "docker/default" => ProfileType::RuntimeDefault,
         "unconfined" => ProfileType::Unconfined,
         _ if text.starts_with("localhost/") => ProfileType::Localhost,
@@ -60,6 +63,7 @@ pub fn of_container(
     let Some(requested) = requested_profile(context.seccomp.as_ref(), &context.seccomp_profile_path)? else {
         return Ok(None);
     };
+
     match requested.profile_type() {
         ProfileType::Unconfined => Ok(None),
         ProfileType::RuntimeDefault => default_profile(capabilities).map(Some),
@@ -74,9 +78,11 @@ pub fn of_container(
 
 pub fn default_profile(capabilities: &Capabilities) -> Result<LinuxSeccomp> {
     use LinuxSeccompOperator::{ScmpCmpEq, ScmpCmpGt, ScmpCmpLt, ScmpCmpMaskedEq};
+
     let granted = ALLOWED_BY_CAPABILITY.iter().filter(|(capability, _)| capabilities.contains(capability));
     let mut rules = vec![allow(ALWAYS_ALLOWED)];
     rules.extend(granted.map(|(_, names)| allow(names)));
+
     // Every family but the kernel's crypto API, and vsock, which no namespace contains.
     for (operator, family) in [(ScmpCmpLt, AF_ALG), (ScmpCmpEq, AF_NFC), (ScmpCmpGt, AF_VSOCK)] {
         rules.push(allow_if_first_argument("socket", operator, family)?);
@@ -84,6 +90,7 @@ pub fn default_profile(capabilities: &Capabilities) -> Result<LinuxSeccomp> {
     for personality in PERSONALITIES {
         rules.push(allow_if_first_argument("personality", ScmpCmpEq, personality)?);
     }
+
     if !capabilities.contains(&Capability::SysAdmin) {
         rules.push(allow_if_first_argument("clone", ScmpCmpMaskedEq, NAMESPACE_FLAGS)?);
         // A filter cannot read the flags of `clone3`. ENOSYS makes programs fall back to `clone`.
@@ -92,6 +99,7 @@ pub fn default_profile(capabilities: &Capabilities) -> Result<LinuxSeccomp> {
         clone3.set_action(LinuxSeccompAction::ScmpActErrno).set_errno_ret(Some(not_implemented));
         rules.push(clone3);
     }
+
     let architectures = match std::env::consts::ARCH {
         "x86_64" => vec![Arch::ScmpArchX86_64, Arch::ScmpArchX86, Arch::ScmpArchX32],
         _ => vec![Arch::ScmpArchAarch64, Arch::ScmpArchArm],

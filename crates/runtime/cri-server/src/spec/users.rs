@@ -1,12 +1,14 @@
 //! A container's user and groups, from its security context, its image's `USER`, and the image's account files.
 
 use std::collections::BTreeSet;
-use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use cri::messages::{LinuxContainerSecurityContext, LinuxContainerUser, SupplementalGroupsPolicy};
+use host::files::descriptor_path;
 use oci_spec::runtime::User;
+use pathrs::error::ErrorKind;
+use rustix::io::Errno;
 
 /// A line of /etc/passwd or /etc/group.
 struct Entry<'a> {
@@ -35,21 +37,23 @@ pub fn id(number: i64) -> Result<u32> {
 
 pub fn resolve(root: &Path, context: &LinuxContainerSecurityContext, image_user: &str) -> Result<User> {
     let root = pathrs::Root::open(root)?;
-    let read = |path: &str| -> Result<String> {
-        let file = match root.resolve(path) {
-            Err(error)
-                if error.kind()
-                    == pathrs::error::ErrorKind::OsError(Some(rustix::io::Errno::NOENT.raw_os_error())) =>
-            {
-                return Ok(String::new());
-            }
-            file => file?,
-        };
-        let bytes = super::read_limited(Path::new(&format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())));
-        Ok(String::from_utf8_lossy(&bytes.with_context(|| format!("failed to read the image's {path}"))?)
-            .into_owned())
+    let passwd = read_account_file(&root, "/etc/passwd")?;
+    let groups = read_account_file(&root, "/etc/group")?;
+    resolve_in(&passwd, &groups, context, image_user)
+}
+
+/// A file that the image lacks counts as empty.
+fn read_account_file(root: &pathrs::Root, path: &str) -> Result<String> {
+    let file = match root.resolve(path) {
+        Err(error) if error.kind() == ErrorKind::OsError(Some(Errno::NOENT.raw_os_error())) => {
+            return Ok(String::new());
+        }
+        file => file?,
     };
-    resolve_in(&read("/etc/passwd")?, &read("/etc/group")?, context, image_user)
+
+    let bytes = super::read_limited(&descriptor_path(&file))
+        .with_context(|| format!("failed to read the image's {path}"))?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 fn resolve_in(
@@ -64,37 +68,56 @@ fn resolve_in(
         ("", None) => image_user.to_owned(),
         (name, _) => name.to_owned(),
     };
-    requested.extend(context.run_as_group.map(|group| format!(":{}", group.value)));
+    if let Some(group) = context.run_as_group {
+        requested += &format!(":{}", group.value);
+    }
     let (user, group) = requested.split_once(':').unwrap_or((&requested, ""));
+
     let number = if user.is_empty() { Some(0) } else { user.parse().ok() };
-    let account =
-        entries(passwd).find(|entry| number.map_or(entry.name == user, |number| entry.id == number));
-    let uid = number.or(account.as_ref().map(|account| account.id));
-    let uid = uid.with_context(|| format!("no users found: the image's /etc/passwd has no {user:?}"))?;
-    let gid = match group {
-        "" => account.as_ref().map_or(Some(0), |account| account.fourth_field.parse().ok()),
-        _ => group.parse().ok().or_else(|| Some(entries(groups).find(|entry| entry.name == group)?.id)),
+    let account = match number {
+        Some(number) => entries(passwd).find(|entry| entry.id == number),
+        None => entries(passwd).find(|entry| entry.name == user),
     };
-    let gid = gid.with_context(|| format!("no groups found for the user {requested:?}"))?;
+    let Some(uid) = number.or(account.as_ref().map(|account| account.id)) else {
+        bail!("no users found: the image's /etc/passwd has no {user:?}");
+    };
+
+    let gid = primary_group(groups, group, account.as_ref())
+        .with_context(|| format!("no groups found for the user {requested:?}"))?;
 
     // The primary group is also a supplementary one, or a setgid program could shed it (CVE-2023-25173).
     let mut gids = BTreeSet::from([gid]);
     gids.extend(&context.supplemental_groups);
     let policy = SupplementalGroupsPolicy::try_from(context.supplemental_groups_policy)?;
-    if let Some(account) = account.filter(|_| policy == SupplementalGroupsPolicy::Merge) {
-        let is_member =
-            |group: &Entry<'_>| group.fourth_field.split(',').any(|member| member == account.name);
-        // containerd leaves out the group with the user's own name.
-        gids.extend(
-            entries(groups)
-                .filter(|group| group.name != account.name && is_member(group))
-                .map(|group| group.id),
-        );
+    if policy == SupplementalGroupsPolicy::Merge
+        && let Some(account) = account
+    {
+        for group in entries(groups) {
+            let is_member = group.fourth_field.split(',').any(|member| member == account.name);
+            // containerd leaves out the group with the user's own name.
+            if is_member && group.name != account.name {
+                gids.insert(group.id);
+            }
+        }
     }
+
     let mut resolved = User::default();
     resolved.set_uid(id(uid)?).set_gid(id(gid)?);
     resolved.set_additional_gids(Some(gids.into_iter().map(id).collect::<Result<_>>()?));
     Ok(resolved)
+}
+
+/// `requested` is a number or a name. If it is empty, the account decides, and a user without one is in root's group.
+fn primary_group(groups: &str, requested: &str, account: Option<&Entry<'_>>) -> Option<i64> {
+    if requested.is_empty() {
+        let Some(account) = account else { return Some(0) };
+        return account.fourth_field.parse().ok();
+    }
+
+    if let Ok(number) = requested.parse() {
+        return Some(number);
+    }
+    entries(groups).find(|entry| entry.name == requested).map(|entry| entry.id)
 }
 
 pub fn to_cri(user: &User) -> LinuxContainerUser {

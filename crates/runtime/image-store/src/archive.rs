@@ -38,6 +38,7 @@ pub fn read_images(
 ) -> Result<Vec<ArchivedImage>> {
     let members = spool_members(input, spool, cancel).map_err(Error::Archive)?;
     let mut archive = Archive { members, config_bytes: 0 };
+
     // Current versions of Docker write both formats. containerd prefers this one too.
     let images = if archive.members.contains_key(Path::new("oci-layout")) {
         archive.read_oci_images(default_repository)?
@@ -64,26 +65,27 @@ fn spool_members(
     let spool = Arc::new(spool);
     let mut tar = decompress(input, cancel)?;
     let mut reader = TarReader::new(&mut tar);
+
     let mut members = BTreeMap::new();
     while let Some(entry) = reader.next_entry()? {
         let member = match entry.kind {
             Kind::File => {
                 let start = spool.as_ref().stream_position()?;
                 reader.append_content_to(&spool)?;
-                Member::File(FileRange {
-                    range: start..spool.as_ref().stream_position()?,
-                    file: spool.clone(),
-                })
+                let end = spool.as_ref().stream_position()?;
+                Member::File(FileRange { range: start..end, file: spool.clone() })
             }
             Kind::Symlink(target) => Member::Link(clean_path(&entry.path.with_file_name(target))),
             Kind::HardLink(target) => Member::Link(target),
             _ => continue,
         };
+
         members.insert(entry.path, member);
         if members.len() > MAX_MEMBERS {
             return Err(invalid_data(&format!("there are more than {MAX_MEMBERS} files")));
         }
     }
+
     // The checksum of the compression is at the very end.
     io::copy(&mut tar, &mut io::sink())?;
     Ok(members)
@@ -136,17 +138,14 @@ impl Archive {
         let listed: Vec<DockerImage> =
             parse_json("manifest.json", &read_document(self.open_member("manifest.json")?)?)?;
         check_limit("the number of images", listed.len() as u64, MAX_IMAGES)?;
+
         let mut images = Vec::new();
         for image in listed {
             let layers = image.layers.unwrap_or_default();
+            let tags = image.repo_tags.unwrap_or_default();
             images.push(ArchivedImage {
                 config: self.read_config(self.open_member(&image.config)?, layers.len())?,
-                names: image
-                    .repo_tags
-                    .iter()
-                    .flatten()
-                    .map(|name| Reference::parse(name))
-                    .collect::<Result<_>>()?,
+                names: tags.iter().map(|name| Reference::parse(name)).collect::<Result<_>>()?,
                 layers: layers.iter().map(|name| self.open_member(name)).collect::<Result<_>>()?,
             });
         }
@@ -154,17 +153,19 @@ impl Archive {
     }
 
     fn read_oci_images(&mut self, default_repository: &str) -> Result<Vec<ArchivedImage>> {
-        let Document::Index(entries) = Document::parse(&read_document(self.open_member("index.json")?)?)?
-        else {
+        let index = read_document(self.open_member("index.json")?)?;
+        let Document::Index(entries) = Document::parse(&index)? else {
             return Err(Error::InvalidImage("index.json is not an index"));
         };
         check_limit("the number of images", entries.len() as u64, MAX_IMAGES)?;
+
         // Entries of the same name are one image for several platforms.
         let mut groups: BTreeMap<String, Vec<Descriptor>> = BTreeMap::new();
         for entry in entries {
             let key = annotated_name(&entry, default_repository).unwrap_or_else(|| entry.digest.to_string());
             groups.entry(key).or_default().push(entry);
         }
+
         let mut images = Vec::new();
         let mut last_skipped = None;
         for (name, entries) in groups {
@@ -177,6 +178,7 @@ impl Archive {
                 image => images.push(image?),
             }
         }
+
         match last_skipped {
             Some(error) if images.is_empty() => Err(error),
             _ => Ok(images),
@@ -194,6 +196,7 @@ impl Archive {
                 Document::Manifest(manifest) => break manifest,
             }
         };
+
         // `ctr images export` can name an image by its ID.
         let name = name.filter(|name| *name != manifest.config.digest.to_string());
         Ok(ArchivedImage {

@@ -50,10 +50,15 @@ struct Layer {
     keep_until: Option<Instant>,
 }
 
+impl Layer {
+    fn new(record: LayerRecord) -> Self {
+        Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) }
+    }
+}
+
 impl State {
     fn insert_layer(&mut self, record: LayerRecord) -> Option<Layer> {
-        let layer = Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) };
-        self.layers.insert(layer.record.chain_id.clone(), layer)
+        self.layers.insert(record.chain_id.clone(), Layer::new(record))
     }
 
     /// Returns the other images that lost a name to this one.
@@ -66,6 +71,7 @@ impl State {
                 }
             }
         }
+
         let mut renamed = Vec::new();
         for other in self.images.values_mut() {
             if other.names.iter().any(|name| image.names.contains(name)) {
@@ -84,11 +90,13 @@ impl State {
         if let Ok(id) = Digest::parse(&format!("{}{hex}", digest::PREFIX)) {
             return self.images.get(&id).cloned().ok_or_else(not_found);
         }
+
         if let Ok(name) = Reference::parse(name_or_id).map(|reference| reference.to_string())
             && let Some(image) = self.images.values().find(|image| image.names.contains(&name))
         {
             return Ok(image.clone());
         }
+
         let mut matches =
             self.images.values().filter(|image| !hex.is_empty() && image.id.hex().starts_with(hex));
         let image = matches.next().ok_or_else(not_found)?;
@@ -110,7 +118,11 @@ fn restore_user(layout: &Layout, image: &mut ImageRecord) {
         Ok(config) => image.user = config.defaults.user,
         // No container can be created from it either.
         Err(error) => {
-            tracing::warn!(names = ?image.names, error = ?error.to_string(), "failed to read an image's configuration")
+            tracing::warn!(
+                names = image.names.join(", "),
+                error = error.to_string(),
+                "failed to read an image's configuration"
+            )
         }
     }
 }
@@ -126,6 +138,7 @@ impl Catalog {
                 records::remove_with_record(&layout.layer_directory(older.record.number))?;
             }
         }
+
         let mut images: Vec<ImageRecord> = records::recover_records(&layout.images)?;
         images.stable_sort_by_key(|image| image.generation);
         for mut image in images {
@@ -133,10 +146,14 @@ impl Catalog {
                 restore_user(&layout, &mut image);
                 save_renamed_images(&layout, state.insert_image(image));
             } else {
-                tracing::warn!(names = ?image.names, "an image has lost a layer: pull or import it again");
+                tracing::warn!(
+                    names = image.names.join(", "),
+                    "an image has lost a layer: pull or import it again"
+                );
                 records::remove_with_record(&layout.image_config(&image.id))?;
             }
         }
+
         let paths = records::list_directory(&layout.layers)?;
         let numbers = paths.iter().filter_map(|path| path.file_name()?.to_str()?.parse::<u64>().ok());
         Ok(Catalog {
@@ -194,7 +211,7 @@ impl Catalog {
     /// Records a layer whose directory is complete and synced. The caller has made sure that it is new.
     pub fn add_layer(self: &Arc<Self>, record: LayerRecord) -> Result<Arc<HeldLayer>> {
         records::write_record(&self.layout.layer_directory(record.number), &record)?;
-        let mut layer = Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) };
+        let mut layer = Layer::new(record);
         let held = self.add_user(&mut layer);
         self.state.lock().layers.insert(held.chain_id.clone(), layer);
         Ok(held)
@@ -206,14 +223,17 @@ impl Catalog {
         if let Ok(existing) = self.find_image(config.id.hex()) {
             return self.save_new_names(&existing, names);
         }
+
         let path = self.layout.image_config(&config.id);
         host::files::write_atomic(&path, &config.bytes, 0o600).at_path(&path)?;
-        let layer_bytes: u64 = layers.0.iter().map(|held| held.with_layer(|layer| layer.record.bytes)).sum();
+
+        let layer_bytes: u64 =
+            layers.bottom_up.iter().map(|held| held.with_layer(|layer| layer.record.bytes)).sum();
         let image = ImageRecord {
             id: config.id.clone(),
             generation: 0,
             names: Vec::new(),
-            layers: layers.0.iter().map(|held| held.chain_id.clone()).collect(),
+            layers: layers.bottom_up.iter().map(|held| held.chain_id.clone()).collect(),
             bytes: layer_bytes + config.bytes.len() as u64,
             user: config.defaults.user.clone(),
         };
@@ -261,6 +281,7 @@ impl Catalog {
             found => found?,
         };
         records::remove_with_record(&self.layout.image_config(&image.id))?;
+
         let mut state = self.state.lock();
         state.images.remove(&image.id);
         for chain_id in &image.layers {
@@ -356,20 +377,19 @@ impl Drop for HeldLayer {
 
 /// A stack of layers, which stay on the disk while this value lives, even if their image is removed.
 #[derive(Clone, Default)]
-pub struct Layers(
-    /// From the bottom.
-    pub(crate) Vec<Arc<HeldLayer>>,
-);
+pub struct Layers {
+    pub(crate) bottom_up: Vec<Arc<HeldLayer>>,
+}
 
 impl Layers {
     /// What `Store::retain_layers` needs to hold the same layers after a restart.
     pub fn ids(&self) -> Vec<String> {
-        self.0.iter().map(|layer| layer.chain_id.to_string()).collect()
+        self.bottom_up.iter().map(|layer| layer.chain_id.to_string()).collect()
     }
 
     /// The lower directories of an overlay mount, from the top. An image has at least one.
     pub fn directories(&self) -> Vec<PathBuf> {
-        self.0.iter().rev().map(|layer| layer.directory()).collect()
+        self.bottom_up.iter().rev().map(|layer| layer.directory()).collect()
     }
 }
 

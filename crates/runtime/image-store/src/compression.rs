@@ -15,6 +15,7 @@ pub fn decompress<'a>(input: &'a mut dyn Read, cancel: &'a CancellationToken) ->
     let mut magic = Vec::new();
     (&mut *input).take(6).read_to_end(&mut magic)?;
     let input = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(input));
+
     let decoder: Box<dyn Read + 'a> = match magic[..] {
         [0x1f, 0x8b, 0x08, ..] => Box::new(MultiGzDecoder::new(input)),
         // `zstd:chunked` layers have a frame for each file, and their index in skippable frames.
@@ -42,6 +43,7 @@ impl Read for Bounded<'_> {
         if self.cancel.is_cancelled() {
             return Err(io::Error::other("cancelled"));
         }
+
         let count = self.decoder.read(buffer)?;
         self.total_bytes += count as u64;
         if self.total_bytes > MAX_BLOB_BYTES {

@@ -106,15 +106,18 @@ impl Download {
             self.check_access(repository).await?;
             return Ok(content);
         }
+
         let file = Arc::new(open_for_update(&self.path)?);
         // At least one byte is requested, which checks the access.
         let offset = file.metadata().at_path(&self.path)?.len().min(self.blob.size.saturating_sub(1));
         let mut result = self.download_and_verify(repository, &file, offset).await;
+
         // The earlier part was not synced, so a power cut may have damaged it.
         if offset > 0 && matches!(result, Err(Error::DigestMismatch { .. })) {
             file.set_len(0).at_path(&self.path)?;
             result = self.download_and_verify(repository, &file, 0).await;
         }
+
         if matches!(result, Err(Error::DigestMismatch { .. } | Error::SizeMismatch { .. })) {
             self.remove_file()?;
         }
@@ -143,6 +146,7 @@ impl Download {
                 furthest = self.received_bytes();
                 attempts_without_progress = 0;
             }
+
             if !error.is_transient()
                 || attempts == MAX_ATTEMPTS
                 || attempts_without_progress == MAX_ATTEMPTS_WITHOUT_PROGRESS
@@ -152,6 +156,7 @@ impl Download {
             tracing::info!(blob = self.source, %error, "resuming a download");
             tokio::time::sleep(RETRY_BACKOFF * attempts_without_progress).await;
         }
+
         let content = FileRange { file: file.clone(), range: 0..self.blob.size };
         let hashed = content.clone();
         let digest = spawn_blocking(move || hashed.digest()).await?.at_path(&self.path)?;
@@ -189,12 +194,14 @@ impl Download {
             if end > self.blob.size {
                 return Err(self.blob.size_mismatch());
             }
+
             // With an explicit offset, a late write of a cancelled pull does not disturb its successor.
             let file = file.clone();
             spawn_blocking(move || file.write_all_at(&chunk, offset)).await?.at_path(&self.path)?;
             offset = end;
             self.shared.received_bytes.store(end, Ordering::Relaxed);
         }
+
         if offset < self.blob.size {
             return Err(Error::Interrupted(self.blob.size_mismatch().into()));
         }

@@ -27,7 +27,7 @@ pub enum Error {
     Schema1,
     #[error("not a container image: unsupported media type {0:?}")]
     UnsupportedMediaType(String),
-    #[error("no match for platform in manifest: the node is {node}, and the image is for {offered:?}")]
+    #[error("no match for platform in manifest: the node is {node}, and the image is for {:?}", .offered.join(", "))]
     NoMatchingPlatform { node: String, offered: Vec<String> },
     #[error("unexpected commit digest {actual}, expected {expected}")]
     DigestMismatch { expected: String, actual: String },

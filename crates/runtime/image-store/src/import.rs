@@ -34,10 +34,12 @@ pub async fn import_archive(
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
     let mut input = open_input(path, &cancel).at_path(path)?;
+
     let spool_path = catalog.layout.downloads.join(catalog.allocate_number().to_string());
     let spool = open_for_update(&spool_path)?;
     // Without a name, its space is released however the import ends.
     host::remove::remove_tree(&spool_path).at_path(&spool_path)?;
+
     let default_repository = format!("import-{}", Clock::system().now().strftime("%Y-%m-%d"));
     let images =
         spawn_blocking(move || read_images(&mut input, spool, &default_repository, &cancel)).await??;
@@ -47,10 +49,12 @@ pub async fn import_archive(
         if only.is_some_and(|wanted| image.names.iter().all(|name| name.to_string() != wanted.to_string())) {
             continue;
         }
+
         let mut layers = Layers::default();
         for (id, content) in image.config.layers.iter().zip(image.layers) {
             builder.push_layer(&mut layers, id, Box::new(content), None).await?;
         }
+
         if image.names.is_empty() {
             names.push(image.config.id.to_string());
         }
@@ -64,6 +68,7 @@ fn open_input(path: &Path, cancel: &CancellationToken) -> io::Result<Box<dyn Rea
     if !path.is_absolute() {
         return Err(invalid_data("the path must be absolute"));
     }
+
     let file_type = path.stat()?.file_type();
     if file_type.is_file() {
         return Ok(Box::new(File::open(path)?));

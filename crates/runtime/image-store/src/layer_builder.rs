@@ -50,6 +50,7 @@ impl LayerBuilder {
     ) -> Result<()> {
         let layer_lock = self.layer_locks.get_or_create(id.chain_id.hex()).lock_owned().await;
         let slot = self.unpack_slots.clone().acquire_owned().await.expect("the semaphore is never closed");
+
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
         let job = LayerJob {
@@ -60,13 +61,14 @@ impl LayerBuilder {
             source,
             cancel,
         };
+
         // The thread owns the locks, because it outlives a cancelled call.
         let building = spawn_blocking(move || {
             let _layer_lock = layer_lock;
             let _slot = slot;
             job.reuse_or_create()
         });
-        layers.0.push(building.await??);
+        layers.bottom_up.push(building.await??);
         Ok(())
     }
 
@@ -80,11 +82,13 @@ impl LayerBuilder {
         if config.platform.rank_on(node_architecture()).is_none() {
             tracing::warn!(image = %config.id, platform = ?config.platform.to_string(), "the image is for another architecture");
         }
+
         // overlayfs needs a lower directory.
-        if layers.0.is_empty() {
+        if layers.bottom_up.is_empty() {
             let id = LayerId { diff_id: Digest::of(b""), chain_id: Digest::of(b"") };
             self.push_layer(&mut layers, &id, Box::new(io::empty()), None).await?;
         }
+
         let catalog = self.catalog.clone();
         spawn_blocking(move || catalog.add_image(&config, &layers, &names).map(|()| config.id)).await?
     }
@@ -104,6 +108,7 @@ impl LayerJob {
         if let Some(existing) = self.catalog.hold_layer(&self.id.chain_id) {
             return self.reuse(existing);
         }
+
         let number = self.catalog.allocate_number();
         let directory = self.catalog.layout.layer_directory(number);
         let created = self.create(number, &directory);
@@ -120,6 +125,7 @@ impl LayerJob {
         if self.source.as_ref().is_some_and(|source| existing.has_source(source)) {
             return Ok(existing);
         }
+
         // It must be a tar: the text from which an upper layer's chain ID is computed has that ID as its digest.
         self.read_verified(&|tar| TarReader::new(tar).next_entry().map(drop))?;
         if let Some(source) = self.source {
@@ -134,6 +140,7 @@ impl LayerJob {
         let lower_directories = self.lower_layers.directories();
         self.read_verified(&|tar| unpack_layer(tar, directory, &lower_directories))?;
         offload::in_place(|| rustix::fs::syncfs(file_system)).at_path(directory)?;
+
         let usage = host::disk_usage::taken(directory).at_path(directory)?;
         self.catalog.add_layer(LayerRecord {
             chain_id: self.id.chain_id.clone(),
@@ -151,6 +158,7 @@ impl LayerJob {
             consume(&mut hashed)?;
             hashed.finish()
         });
+
         let expected = &self.id.diff_id;
         match digest {
             Ok(actual) if actual == *expected => Ok(()),

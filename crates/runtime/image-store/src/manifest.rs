@@ -113,6 +113,7 @@ impl Manifest {
         if !CONFIG_TYPES.contains(&self.config.media_type.as_str()) {
             return Err(self.config.unsupported());
         }
+
         for layer in &self.layers {
             let is_layer = LAYER_TYPE_PREFIXES.iter().any(|prefix| layer.media_type.starts_with(prefix));
             if !is_layer || layer.media_type.ends_with("+encrypted") {
@@ -127,6 +128,7 @@ impl Manifest {
 /// The entry that suits this node best, in an index that is inside `depth` others. An entry without a platform comes last.
 pub fn select_for_node(entries: &[Descriptor], depth: u64) -> Result<&Descriptor> {
     check_limit("the nesting of indexes", depth, MAX_INDEX_DEPTH)?;
+
     let rank = |entry: &Descriptor| match &entry.platform {
         Some(platform) => platform.rank_on(node_architecture()),
         None => Some(usize::MAX),
@@ -198,9 +200,11 @@ impl ImageConfig {
         if !platform.is_linux() {
             return Err(no_matching_platform([&platform].into_iter()));
         }
+
         let fields: ConfigFields = parse_json("image configuration", &bytes)?;
         let diff_ids = fields.rootfs.diff_ids.unwrap_or_default();
         check_limit("the number of layers", diff_ids.len() as u64, MAX_LAYERS)?;
+
         let mut layers: Vec<LayerId> = Vec::new();
         for diff_id in diff_ids {
             let chain_id = match layers.last() {
@@ -209,6 +213,7 @@ impl ImageConfig {
             };
             layers.push(LayerId { diff_id, chain_id });
         }
+
         let defaults = fields.config.unwrap_or_default();
         // The user stays in memory, and is part of every list of images.
         check_limit("the length of the image's user", defaults.user.len() as u64, 1024)?;

@@ -26,6 +26,10 @@ impl Platform {
     /// Lower is better; `None` if the node cannot run it. Like containerd, this assumes only an architecture's baseline,
     /// and falls back to its 32-bit predecessor.
     pub fn rank_on(&self, node_architecture: &str) -> Option<usize> {
+        if !self.is_linux() {
+            return None;
+        }
+
         let name = self.normalized_architecture();
         let preferences: &[&str] = match node_architecture {
             "amd64" => &["amd64", "386"],
@@ -33,7 +37,7 @@ impl Platform {
             "arm" => &["arm/7", "arm/6", "arm/5"],
             _ => &[node_architecture],
         };
-        preferences.iter().position(|preferred| *preferred == name).filter(|_| self.is_linux())
+        preferences.iter().position(|preferred| *preferred == name)
     }
 
     fn normalized_architecture(&self) -> String {
@@ -53,7 +57,10 @@ impl Platform {
 impl fmt::Display for Platform {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{:.32}/{:.32}", self.os, self.architecture)?;
-        self.variant.iter().try_for_each(|variant| write!(formatter, "/{variant:.32}"))
+        if let Some(variant) = &self.variant {
+            write!(formatter, "/{variant:.32}")?;
+        }
+        Ok(())
     }
 }
 

@@ -42,7 +42,7 @@ impl ImageSources {
         let scratch = directory.join("download");
         let store =
             Store::open(&scratch, self.registries_file.as_deref())?.with_mirrors_only(self.mirrors_only);
-        if !self.import(&store, &Reference::parse(image)?, name).await {
+        if !self.import_from_archives(&store, &Reference::parse(image)?, name).await {
             store.pull(image, None).await?;
         }
 
@@ -55,7 +55,7 @@ impl ImageSources {
     }
 
     /// Returns whether an archive had the image.
-    async fn import(&self, store: &Store, image: &Reference, program: &str) -> bool {
+    async fn import_from_archives(&self, store: &Store, image: &Reference, program: &str) -> bool {
         // The directory is often missing, and ordinary users cannot read it.
         let entries = offload::fs::read_dir(&self.archives_dir).into_iter().flatten().flatten();
         let mut archives: Vec<PathBuf> =
@@ -96,7 +96,7 @@ fn find_in_layers(layers: &[PathBuf], name: &str) -> Result<File> {
     bail!("the image has no {name} in /{}", PROGRAM_DIRS.join(", /"))
 }
 
-/// Without holding the program in memory, of which a small machine has little.
+/// Streams the copy, since a small machine may not have the memory for the whole program.
 fn install(mut program: File, scratch: &Path, destination: &Path) -> io::Result<()> {
     let path = scratch.join("program");
     let mut copy = File::options().write(true).create(true).truncate(true).mode(0o755).open(&path)?;

@@ -68,18 +68,20 @@ impl Pull<'_> {
         if let Some(id) = self.reuse_unchanged_image(&version).await? {
             return Ok(id);
         }
-        let bytes = self.repository.read_manifest(&version).await?;
-        let digest = Digest::of(&bytes);
-        let manifest = self.select_manifest(Document::parse(&bytes)?).await?;
+
+        let document = self.repository.read_manifest(&version).await?;
+        let digest = Digest::of(&document);
+        let manifest = self.select_manifest(Document::parse(&document)?).await?;
+
         let response = self.repository.open_blob(&manifest.config.digest, 0).await?;
-        let bytes = response.read_body(MAX_DOCUMENT_BYTES).await?;
-        manifest.config.verify(&bytes)?;
-        let config = ImageConfig::parse(bytes)?;
+        let config_bytes = response.read_body(MAX_DOCUMENT_BYTES).await?;
+        manifest.config.verify(&config_bytes)?;
+        let config = ImageConfig::parse(config_bytes)?;
         config.check_layer_count(manifest.layers.len())?;
+
         let layers = self.fetch_and_unpack(&config.layers, manifest.layers).await?;
-        self.builder
-            .commit_image(config, layers, vec![self.image.clone(), self.image.with_digest(digest)])
-            .await
+        let names = vec![self.image.clone(), self.image.with_digest(digest)];
+        self.builder.commit_image(config, layers, names).await
     }
 
     async fn reuse_unchanged_image(&self, version: &str) -> Result<Option<Digest>> {
@@ -90,6 +92,7 @@ impl Pull<'_> {
         if matches!(&self.image.version, Version::Digest(expected) if *expected != digest) {
             return Ok(None);
         }
+
         let catalog = self.catalog.clone();
         let name = self.image.clone();
         spawn_blocking(move || catalog.add_name(&name.with_digest(digest), name)).await?
@@ -102,6 +105,7 @@ impl Pull<'_> {
                 Document::Manifest(manifest) => return Ok(manifest),
                 Document::Index(entries) => entries,
             };
+
             let entry = select_for_node(&entries, depth)?;
             let bytes = self.repository.read_manifest(&entry.digest.to_string()).await?;
             entry.verify(&bytes)?;
@@ -123,6 +127,7 @@ impl Pull<'_> {
             fetches.push_back(self.fetch_layer(id, download, &slots));
         }
         *self.progress.0.lock() = progress;
+
         // The channel keeps the downloads going while a layer is unpacked. It holds at most the image's layers.
         let (sender, receiver) = mpsc::unbounded_channel();
         let fetching = async move {
@@ -140,12 +145,13 @@ impl Pull<'_> {
     async fn fetch_layer(&self, id: &LayerId, download: Download, slots: &Semaphore) -> Result<FetchedLayer> {
         let _slot = slots.acquire().await.expect("the semaphore is never closed");
         // A manifest can name any digest. It is believed if this registry has served the layer, and would do so again.
-        if let Some(layer) =
-            self.catalog.hold_layer(&id.chain_id).filter(|layer| layer.has_source(&download.source))
+        if let Some(layer) = self.catalog.hold_layer(&id.chain_id)
+            && layer.has_source(&download.source)
         {
             download.check_access(&self.repository).await?;
             return Ok(FetchedLayer::Present(layer));
         }
+
         let content = download.fetch(&self.repository).await?;
         Ok(FetchedLayer::Downloaded { id: id.clone(), download: Box::new(download), content })
     }
@@ -154,7 +160,7 @@ impl Pull<'_> {
         let mut layers = Layers::default();
         while let Some(layer) = fetched.recv().await {
             match layer {
-                FetchedLayer::Present(layer) => layers.0.push(layer),
+                FetchedLayer::Present(layer) => layers.bottom_up.push(layer),
                 FetchedLayer::Downloaded { id, download, content } => {
                     self.builder
                         .push_layer(&mut layers, &id, Box::new(content), Some(download.source.clone()))

@@ -83,6 +83,7 @@ impl Layout {
                 return Err(Error::OtherNamespace(root));
             }
         }
+
         let layout = Layout {
             layers: root.join("layers"),
             images: root.join("images"),
@@ -93,6 +94,7 @@ impl Layout {
         for directory in [&layout.root, &layout.layers, &layout.images, &layout.downloads] {
             host::files::create_dir(directory, 0o700).at_path(directory)?;
         }
+
         if !format_path.is_present() {
             write_record(&format_path, &FormatRecord { format: FORMAT, user_xattrs })?;
         }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use crate::digest::Digest;
 use crate::error::{Error, Result};
-use crate::registries::{DOCKER_HUB, Host, WILDCARD};
+use crate::registries::{DOCKER_HUB, Host};
 
 const MAX_PATH_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
@@ -32,11 +32,15 @@ impl Reference {
             Some((tagged, digest)) => (tagged, Some(Digest::parse(digest)?)),
             None => (name, None),
         };
-        let (repository, tag) =
-            tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).unwrap_or((tagged, "latest"));
+        let (repository, tag) = match tagged.rsplit_once(':') {
+            // A colon before a slash belongs to the registry's port.
+            Some((repository, tag)) if !tag.contains('/') => (repository, tag),
+            _ => (tagged, "latest"),
+        };
         if !is_valid_tag(tag) {
             return Err(invalid("a tag has up to 128 letters, digits, dots, dashes and underscores"));
         }
+
         let (domain, path) = match repository.split_once('/') {
             Some(("index.docker.io", path)) => (DOCKER_HUB, path),
             Some((domain, path)) if is_domain(domain) => (domain, path),
@@ -45,11 +49,15 @@ impl Reference {
         if !is_valid_path(path) {
             return Err(invalid("a repository has up to 255 lower-case letters, digits and separators"));
         }
-        let registry = Host::try_from(domain.to_owned()).ok().filter(|host| host.0 != WILDCARD);
-        let registry = registry.ok_or_else(|| invalid("a registry is HOST or HOST:PORT"))?;
+        let registry =
+            Host::parse_concrete(domain).ok_or_else(|| invalid("a registry is HOST or HOST:PORT"))?;
+
         let is_official = domain == DOCKER_HUB && !path.contains('/');
         let path = if is_official { format!("library/{path}") } else { path.to_owned() };
-        let version = digest.map_or_else(|| Version::Tag(tag.to_owned()), Version::Digest);
+        let version = match digest {
+            Some(digest) => Version::Digest(digest),
+            None => Version::Tag(tag.to_owned()),
+        };
         Ok(Reference { repository: format!("{domain}/{path}"), registry, path, version })
     }
 
@@ -78,14 +86,18 @@ fn is_valid_tag(tag: &str) -> bool {
 }
 
 pub fn is_valid_path(path: &str) -> bool {
+    path.len() <= MAX_PATH_BYTES && path.split('/').all(is_valid_component)
+}
+
+fn is_valid_component(text: &str) -> bool {
     let is_alphanumeric = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
-    let is_separator = |text: &str| matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-');
-    let is_component = |text: &str| {
-        text.starts_with(is_alphanumeric)
-            && text.ends_with(is_alphanumeric)
-            && text.split(is_alphanumeric).all(is_separator)
-    };
-    path.len() <= MAX_PATH_BYTES && path.split('/').all(is_component)
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.split(is_alphanumeric).all(is_separator)
+}
+
+fn is_separator(text: &str) -> bool {
+    matches!(text, "." | "_" | "__") || text.bytes().all(|byte| byte == b'-')
 }
 
 #[cfg(test)]

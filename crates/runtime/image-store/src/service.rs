@@ -51,6 +51,7 @@ async fn image_status(store: Store, request: ImageStatusRequest) -> Result<Image
         Err(Error::ImageNotFound(_)) => return Ok(ImageStatusResponse::default()),
         found => found?,
     };
+
     let mut info = StringMap::new();
     if request.verbose {
         let config: serde_json::Value =
@@ -104,6 +105,7 @@ fn describe_image(image: &ImageRecord) -> Image {
     // The kubelet checks `runAsNonRoot` with these. The group does not matter to it.
     let user = image.user.split(':').next().unwrap_or_default();
     let uid = user.parse().ok().map(|value| Int64Value { value });
+
     Image {
         id: image.id.to_string(),
         repo_tags: image.repo_tags().cloned().collect(),
@@ -125,6 +127,7 @@ fn status_of(error: &Error, message: &str) -> Status {
     // Libraries quote parts of an image in their errors.
     let printable = message.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
     let message: String = printable.take(MAX_MESSAGE_CHARACTERS).collect();
+
     match error {
         _ if error.is_not_found() => Status::not_found(message),
         Error::InvalidReference { .. } | Error::InvalidDigest | Error::AmbiguousId(_) => {

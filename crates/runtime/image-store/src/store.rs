@@ -56,9 +56,13 @@ pub struct AcquiredImage {
 impl Store {
     /// Opens or creates a store, and removes what a crash left incomplete.
     pub fn open(root: &Path, registries_file: Option<&Path>) -> Result<Store> {
-        let registries =
-            registries_file.map(|path| Registries::read(path).with_context(|| path.display().to_string()));
-        let registries = registries.transpose().map_err(Error::Configuration)?.unwrap_or_default();
+        let registries = match registries_file {
+            Some(path) => Registries::read(path)
+                .with_context(|| path.display().to_string())
+                .map_err(Error::Configuration)?,
+            None => Registries::default(),
+        };
+
         let catalog = Arc::new(Catalog::load(Layout::open(root, Store::uses_user_xattrs())?)?);
         Ok(Store {
             builder: Arc::new(LayerBuilder::new(catalog.clone())),
@@ -96,11 +100,12 @@ impl Store {
     /// Finds an image by a name, its ID or the start of its ID, and holds its layers.
     pub fn acquire(&self, name_or_id: &str) -> Result<AcquiredImage> {
         let image = self.catalog.find_image(name_or_id)?;
-        let layers: Option<Vec<_>> =
+        let held: Option<Vec<_>> =
             image.layers.iter().map(|chain_id| self.catalog.hold_layer(chain_id)).collect();
         // It may have been removed just now.
-        let layers = Layers(layers.ok_or_else(|| Error::ImageNotFound(name_or_id.to_owned()))?);
+        let layers = Layers { bottom_up: held.ok_or_else(|| Error::ImageNotFound(name_or_id.to_owned()))? };
         let config = self.catalog.read_config(&image.id)?.defaults;
+
         let id = image.id.to_string();
         let reference = image.repo_digests().next().unwrap_or(&id).clone();
         let name = image.repo_tags().next().unwrap_or(&reference).clone();
@@ -117,7 +122,7 @@ impl Store {
                 continue;
             };
             layer.mark_used_by_container();
-            layers.0.push(layer);
+            layers.bottom_up.push(layer);
         }
         layers
     }
@@ -133,21 +138,19 @@ impl Store {
             if location.is_loopback_fallback && !may_need_tls {
                 continue;
             }
+
             let progress = self.pulls.get_or_create(&image.to_string());
+            let repository =
+                Repository::new(&location, &image.registry, auth, &self.registries, self.stall_timeout)?;
             let pull = Pull {
                 image: &image,
-                repository: Repository::new(
-                    &location,
-                    &image.registry,
-                    auth,
-                    &self.registries,
-                    self.stall_timeout,
-                )?,
+                repository,
                 catalog: &self.catalog,
                 downloads: &self.downloads,
                 builder: &self.builder,
                 progress: &progress,
             };
+
             match pull.run().await {
                 Ok(id) => return Ok(id.to_string()),
                 // Another endpoint would not help.

@@ -47,18 +47,10 @@ impl TryFrom<String> for Host {
         if text.contains('@') {
             bail!("a registry name must not contain credentials; use configs.HOST.auth");
         }
+
         let host = Self(text);
         let (name, port) = host.split();
-        let is_label = |label: &str| {
-            !label.is_empty()
-                && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-        };
-        let is_name = match name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-            Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => name.len() <= 240 && !name.starts_with('_') && name.split('.').all(is_label),
-        };
-        let is_port = |port: &str| !port.starts_with('+') && port.parse::<std::num::NonZeroU16>().is_ok();
-        if host.0 == WILDCARD || (is_name && port.is_none_or(is_port)) {
+        if host.0 == WILDCARD || (is_valid_host_name(name) && port.is_none_or(is_valid_port)) {
             return Ok(host);
         }
         Err(anyhow!(
@@ -68,7 +60,30 @@ impl TryFrom<String> for Host {
     }
 }
 
+fn is_valid_host_name(name: &str) -> bool {
+    if let Some(address) = name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        return address.parse::<std::net::Ipv6Addr>().is_ok();
+    }
+    name.len() <= 240 && !name.starts_with('_') && name.split('.').all(is_valid_label)
+}
+
+fn is_valid_label(label: &str) -> bool {
+    !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
+
+fn is_valid_port(port: &str) -> bool {
+    !port.starts_with('+') && port.parse::<std::num::NonZeroU16>().is_ok()
+}
+
 impl Host {
+    /// `None` if the text is invalid or the wildcard.
+    pub(crate) fn parse_concrete(text: &str) -> Option<Self> {
+        if text == WILDCARD {
+            return None;
+        }
+        Self::try_from(text.to_owned()).ok()
+    }
+
     fn split(&self) -> (&str, Option<&str>) {
         match self.0.rsplit_once(':') {
             Some((name, port)) if !self.0.ends_with(']') => (name, Some(port)),
@@ -124,21 +139,25 @@ impl TryFrom<String> for Endpoint {
         if text.contains('@') {
             bail!("a URL must not contain credentials; use configs.HOST.auth");
         }
+
         let invalid = || anyhow!("invalid URL {text:?}: must be http[s]://HOST[:PORT][/PATH]");
         let (scheme, rest) = text.trim().split_once("://").unwrap_or(("", text.trim()));
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let host =
-            Host::try_from(host.to_owned()).ok().filter(|host| host.0 != WILDCARD).ok_or_else(invalid)?;
+        let host = Host::parse_concrete(host).ok_or_else(invalid)?;
         let is_https = match scheme.to_ascii_lowercase().as_str() {
             "" => !host.defaults_to_http(),
             "https" => true,
             "http" => false,
             _ => return Err(invalid()),
         };
+
         if !path.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/-._~%".contains(&byte)) {
             return Err(invalid());
         }
-        let path = Some(path.trim_end_matches('/')).filter(|path| *path != "/v2").unwrap_or_default();
+        let path = match path.trim_end_matches('/') {
+            "/v2" => "",
+            other => other,
+        };
         Ok(Self { is_https, host, path: path.to_owned() })
     }
 }
@@ -173,6 +192,7 @@ pub struct Auth {
 fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Error> {
     let mut auth = Auth::deserialize(input)?;
     auth.auth.retain(|letter| !letter.is_ascii_whitespace());
+
     let methods = [&auth.username, &auth.auth, &auth.identity_token];
     if methods.iter().filter(|value| !value.is_empty()).count() > 1 {
         return Err(D::Error::custom("only one of username, auth and identity_token may be set"));
@@ -184,7 +204,8 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
     if !auth.auth.is_empty() && !decoded.is_ok_and(|pair| pair.contains(&b':')) {
         return Err(D::Error::custom("auth must be USERNAME:PASSWORD in base64"));
     }
-    Ok(Some(auth).filter(|auth| *auth != Auth::default()))
+
+    Ok(if auth == Auth::default() { None } else { Some(auth) })
 }
 
 /// An empty path is unset.
@@ -218,7 +239,7 @@ fn valid_tls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tls>, D::Erro
     if tls.has_client_certificate() == tls.key_file.as_os_str().is_empty() {
         return Err(D::Error::custom("cert_file and key_file must be set together"));
     }
-    Ok(Some(tls).filter(|tls| *tls != Tls::default()))
+    Ok(if tls == Tls::default() { None } else { Some(tls) })
 }
 
 impl Registries {
@@ -232,6 +253,7 @@ impl Registries {
         let tls = |host: &Host| self.configs.get(host)?.tls.as_ref();
         tls(host).or_else(|| tls(&Host(WILDCARD.to_owned())))
     }
+
     /// Reads and validates the file, and the certificates that it names. Relative paths start at its directory.
     pub fn read(path: &Path) -> Result<Self> {
         let text = read_text(path)?;
@@ -239,6 +261,7 @@ impl Registries {
             yaml::from_str(&text).map_err(|error| anyhow!(without_value(&error.to_string())))?;
         let path = std::path::absolute(path)?;
         let directory = path.parent().unwrap_or(&path);
+
         for (host, mirror) in &registries.mirrors {
             // As in k3s, the registry itself is asked for the original name.
             ensure!(
@@ -248,6 +271,7 @@ impl Registries {
                 host.0
             );
         }
+
         for (host, config) in &mut registries.configs {
             if host.0 == WILDCARD && config.auth.is_some() {
                 bail!(
@@ -256,6 +280,7 @@ impl Registries {
                     line_of(&text, &["configs", WILDCARD, "auth"])
                 );
             }
+
             let Some(tls) = &mut config.tls else { continue };
             for (field, file, label) in [
                 ("ca_file", &mut tls.ca_file, "CERTIFICATE"),

@@ -22,15 +22,18 @@ pub(super) fn valid_rules<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Rul
     if rules.len() > MAX_RULES {
         return Err(D::Error::custom(format!("there are more than {MAX_RULES} rules")));
     }
-    let compile = |(text, replacement): (String, String)| {
+
+    let mut compiled = Vec::new();
+    for (text, replacement) in rules {
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_PATTERN_BYTES));
-        let pattern = PikeVM::builder().thompson(limits).build(&api_machinery::go_regexp::translate(&text));
-        let pattern = pattern.map_err(|_| {
-            D::Error::custom(format!("{text:?} is not a valid regular expression, or is too large"))
-        })?;
-        Ok(Rule { pattern, replacement })
-    };
-    rules.into_iter().map(compile).collect()
+        let translated = api_machinery::go_regexp::translate(&text);
+        let Ok(pattern) = PikeVM::builder().thompson(limits).build(&translated) else {
+            let message = format!("{text:?} is not a valid regular expression, or is too large");
+            return Err(D::Error::custom(message));
+        };
+        compiled.push(Rule { pattern, replacement });
+    }
+    Ok(compiled)
 }
 
 impl Rule {

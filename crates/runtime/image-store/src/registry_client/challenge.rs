@@ -15,10 +15,13 @@ pub fn parse_challenges(header: &str) -> Vec<Challenge> {
         let (before, value) = item.split_once('=').unwrap_or((&item, ""));
         let mut words = before.split_whitespace().map(str::to_ascii_lowercase);
         let name = if item.contains('=') { words.next_back() } else { None };
+
         if let Some(scheme) = words.next() {
             challenges.push(Challenge { scheme, parameters: BTreeMap::new() });
         }
-        if let Some((challenge, name)) = challenges.last_mut().zip(name) {
+        if let Some(name) = name
+            && let Some(challenge) = challenges.last_mut()
+        {
             challenge.parameters.insert(name, value.trim().to_owned());
         }
     }
@@ -38,6 +41,7 @@ fn split_and_unquote(header: &str) -> Vec<String> {
             _ => item.push(letter),
         }
     }
+
     items.push(item);
     items
 }

@@ -45,6 +45,7 @@ impl Credentials {
                 return Ok(credentials);
             }
         }
+
         let Some(auth) = registries.configs.get(host).and_then(|config| config.auth.as_ref()) else {
             return Ok(Credentials::Anonymous);
         };
@@ -68,6 +69,7 @@ impl Credentials {
         if !auth.username.is_empty() || auth.auth.is_empty() {
             return Ok(Credentials::from_login(&auth.username, &auth.password));
         }
+
         let pair = STANDARD.decode(auth.auth.trim()).ok().and_then(|pair| String::from_utf8(pair).ok());
         match pair.as_deref().and_then(|pair| pair.split_once(':')) {
             Some((username, password)) => Ok(Credentials::from_login(username, password)),
@@ -90,6 +92,7 @@ fn server_of(auth: &AuthConfig) -> Result<Option<Host>> {
     if address.is_empty() {
         return Ok(None);
     }
+
     let without_scheme = address.split_once("://").map_or(address, |(_, rest)| rest);
     let host = Host::try_from(without_scheme.split('/').next().unwrap_or_default().to_owned());
     host.map(Some).map_err(|_| Error::InvalidCredentials("the server address must be a host or a URL"))

@@ -26,6 +26,7 @@ pub fn locations_of(image: &Reference, registries: &Registries, mirrors_only: bo
                     reason: "it is the result of a rewrite in registries.yaml",
                 });
             }
+
             for endpoint in &mirror.endpoint {
                 let location = Location {
                     endpoint: endpoint.clone(),
@@ -41,6 +42,7 @@ pub fn locations_of(image: &Reference, registries: &Registries, mirrors_only: bo
             }
         }
     }
+
     // A registry that is its own last mirror has had its scheme chosen.
     let is_listed = locations
         .last()
@@ -58,6 +60,7 @@ fn default_locations(image: &Reference, registries: &Registries) -> Vec<Location
         repository_path: image.path.clone(),
         is_loopback_fallback: false,
     };
+
     let has_certificates =
         registries.tls_of(host).is_some_and(|tls| tls.has_ca() || tls.has_client_certificate());
     if host.is_loopback() && !host.0.ends_with(":443") && !has_certificates {

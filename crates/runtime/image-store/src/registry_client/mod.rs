@@ -67,7 +67,7 @@ impl<'a> Repository<'a> {
         let mut request = self.new_request("manifests", tag_or_digest, MANIFEST_TYPES)?;
         *request.method_mut() = Method::HEAD;
         let response = self.send_authorized(request).await?;
-        Ok(announced_digest(&response).filter(|_| response.status.is_success()))
+        Ok(if response.status.is_success() { announced_digest(&response) } else { None })
     }
 
     /// Verified against the requested digest or, for a tag, the one that the server announces.
@@ -76,6 +76,7 @@ impl<'a> Repository<'a> {
         let response = self.send_authorized(request).await?.require_success().await?;
         let announced = announced_digest(&response);
         let bytes = response.read_body(MAX_DOCUMENT_BYTES).await?;
+
         // The digest of a schema 1 manifest is not that of its bytes, so a mismatch would mislead.
         if let Err(Error::Schema1) = Document::parse(&bytes) {
             return Err(Error::Schema1);
@@ -95,14 +96,15 @@ impl<'a> Repository<'a> {
                 HeaderValue::try_from(format!("bytes={offset}-")).expect("digits are valid in a header");
             request.headers_mut().insert(RANGE, range);
             let response = self.send_authorized(request).await?;
+
+            let content_range = response.header("content-range").unwrap_or_default();
             let is_other_range = response.status == StatusCode::PARTIAL_CONTENT
-                && !response
-                    .header("content-range")
-                    .is_some_and(|range| range.starts_with(&format!("bytes {offset}-")));
+                && !content_range.starts_with(&format!("bytes {offset}-"));
             if !is_other_range && response.status != StatusCode::RANGE_NOT_SATISFIABLE {
                 return response.require_success().await;
             }
         }
+
         let mut response = self.send_authorized(whole).await?.require_success().await?;
         // Callers take 206 to mean that the body starts at `offset`.
         response.status = StatusCode::OK;
@@ -115,6 +117,7 @@ impl<'a> Repository<'a> {
         if self.location.endpoint.host != *self.registry {
             url = format!("{url}?{}", query_pair("ns", &self.registry.0));
         }
+
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = parse_url(&url)?;
         request.headers_mut().insert(ACCEPT, HeaderValue::from_static(accept));
@@ -128,6 +131,7 @@ impl<'a> Repository<'a> {
             request.headers_mut().insert(AUTHORIZATION, value.clone());
         }
         let mut response = self.transport.send(request.clone()).await?;
+
         if response.status == StatusCode::UNAUTHORIZED && !response.is_from_other_origin {
             let mut current = self.authorization.lock().await;
             // Otherwise a parallel download has just renewed it.
@@ -201,11 +205,11 @@ impl<'a> Repository<'a> {
         challenger: &Uri,
         credentials: &Credentials,
     ) -> Result<String> {
-        let mut request = match credentials {
-            Credentials::IdentityToken(token) => self
-                .new_token_request(challenge, &[("grant_type", "refresh_token"), ("refresh_token", token)])?,
-            _ => self.new_token_request(challenge, &[])?,
+        let grant: &[(&str, &str)] = match credentials {
+            Credentials::IdentityToken(token) => &[("grant_type", "refresh_token"), ("refresh_token", token)],
+            _ => &[],
         };
+        let mut request = self.new_token_request(challenge, grant)?;
         if let Credentials::Basic(login) = credentials {
             request.headers_mut().insert(AUTHORIZATION, authorization_header("Basic", &login.encode())?);
         }
@@ -244,6 +248,7 @@ impl<'a> Repository<'a> {
     fn new_token_request(&self, challenge: &Challenge, grant: &[(&str, &str)]) -> Result<Request<Bytes>> {
         let parameter = |name: &str| challenge.parameters.get(name).filter(|value| !value.is_empty());
         let realm = parameter("realm").ok_or(Error::InvalidResponse("a bearer challenge has no realm"))?;
+
         // Behind a path prefix, only the server knows the repository's full name. Some servers send a placeholder.
         let own_scope = format!("repository:{}:pull", self.location.repository_path);
         let mut scopes: Vec<&str> =
@@ -251,13 +256,17 @@ impl<'a> Repository<'a> {
         if !scopes.contains(&own_scope.as_str()) {
             scopes.push(&own_scope);
         }
-        let mut pairs: Vec<String> =
-            parameter("service").iter().map(|service| query_pair("service", service)).collect();
+        let mut pairs = Vec::new();
+        if let Some(service) = parameter("service") {
+            pairs.push(query_pair("service", service));
+        }
+
         let mut request = Request::new(Bytes::new());
         if !grant.is_empty() {
             pairs.push(query_pair("scope", &scopes.join(" ")));
             pairs.push(query_pair("client_id", "skiff"));
             pairs.extend(grant.iter().map(|(name, value)| query_pair(name, value)));
+
             request.extensions_mut().insert(Repeatable);
             *request.method_mut() = Method::POST;
             *request.uri_mut() = parse_url(realm)?;
@@ -267,6 +276,7 @@ impl<'a> Repository<'a> {
                 .insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
             return Ok(request);
         }
+
         pairs.extend(scopes.iter().map(|scope| query_pair("scope", scope)));
         let separator = if realm.contains('?') { '&' } else { '?' };
         *request.uri_mut() = parse_url(&format!("{realm}{separator}{}", pairs.join("&")))?;

@@ -136,6 +136,7 @@ impl<'a> Transport<'a> {
         if !is_https(url) {
             return Security::PlainHttp;
         }
+
         match host_of(url) {
             Some(host) if self.location.is_loopback_fallback && host.is_loopback() => Security::Unverified,
             Some(host) if self.registries.configs.get(&host).is_some_and(|config| config.tls.is_some()) => {
@@ -194,9 +195,12 @@ pub fn is_https(url: &Uri) -> bool {
 /// The scheme and host, and the port unless it is the default.
 fn origin_of(url: &Uri) -> String {
     let default_port = if is_https(url) { 443 } else { 80 };
-    let port = url.port_u16().filter(|port| *port != default_port).map(|port| format!(":{port}"));
+    let scheme = url.scheme_str().unwrap_or_default();
     let host = url.host().unwrap_or_default().to_ascii_lowercase();
-    format!("{}://{host}{}", url.scheme_str().unwrap_or_default(), port.unwrap_or_default())
+    match url.port_u16() {
+        Some(port) if port != default_port => format!("{scheme}://{host}:{port}"),
+        _ => format!("{scheme}://{host}"),
+    }
 }
 
 pub fn parse_url(text: &str) -> Result<Uri> {
@@ -300,11 +304,13 @@ impl Response {
         if status.is_success() {
             return Ok(self);
         }
+
         // The query may hold a signature.
         let url = origin_of(&self.url) + self.url.path();
         // The status is the error; the body can only add to it.
         let body = self.read_body(MAX_ERROR_BYTES).await.unwrap_or_default();
         let detail = registry_message(&body).map(|message| format!(": {message:?}")).unwrap_or_default();
+
         Err(match status {
             StatusCode::NOT_FOUND => Error::NotInRegistry { url },
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => Error::AccessDenied { url, status, detail },

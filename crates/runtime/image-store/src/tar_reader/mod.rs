@@ -91,6 +91,7 @@ impl<'a> TarReader<'a> {
         if self.entry_count > MAX_ENTRIES {
             return Err(invalid_data(&format!("there are more than {MAX_ENTRIES} entries")));
         }
+
         let mut extensions = Extensions::default();
         while let Some(header) = self.next_header()? {
             match header.entry_type() {
@@ -110,6 +111,7 @@ impl<'a> TarReader<'a> {
         let Some(sparse) = self.sparse.take() else {
             return self.copy_content(self.content.limit(), &mut output);
         };
+
         let start = output.stream_position()?;
         for extent in sparse.extents {
             output.seek(SeekFrom::Start(start + extent.start))?;
@@ -121,7 +123,8 @@ impl<'a> TarReader<'a> {
 
     fn copy_content(&mut self, mut remaining: u64, output: &mut dyn Write) -> io::Result<()> {
         while remaining > 0 {
-            let count = self.content.read(&mut self.buffer[..remaining.min(BUFFER_BYTES as u64) as usize])?;
+            let wanted = remaining.min(BUFFER_BYTES as u64) as usize;
+            let count = self.content.read(&mut self.buffer[..wanted])?;
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
@@ -141,6 +144,7 @@ impl<'a> TarReader<'a> {
         // Some builders end a layer right after the last file, without padding or an end marker.
         self.content.set_limit(self.padding_bytes);
         io::copy(&mut self.content, &mut io::sink())?;
+
         self.start_content(BLOCK_BYTES);
         let mut block = Vec::with_capacity(BLOCK_BYTES as usize);
         self.content.read_to_end(&mut block)?;
@@ -150,6 +154,7 @@ impl<'a> TarReader<'a> {
         if self.content.limit() > 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let mut header = Header::from_byte_slice(&block).clone();
         let stored_checksum = header.cksum().ok();
         header.set_cksum();
@@ -164,6 +169,7 @@ impl<'a> TarReader<'a> {
         if size > MAX_EXTENSION_BYTES {
             return Err(invalid_data("an extended header is larger than 1 MiB"));
         }
+
         self.start_content(size);
         let mut bytes = Vec::new();
         self.copy_content(size, &mut bytes)?;
@@ -173,14 +179,16 @@ impl<'a> TarReader<'a> {
     fn start_entry(&mut self, header: &Header, extensions: &Extensions) -> io::Result<Entry> {
         let pax = &extensions.pax;
         let short_name = header.path_bytes();
-        let name = extensions.long_name.as_deref().or(pax.get("path")).unwrap_or(&short_name);
-        let name = decode_path(pax.get("GNU.sparse.name").unwrap_or(name))?;
+        let full_name = extensions.long_name.as_deref().or(pax.get("path")).unwrap_or(&short_name);
+        let name = decode_path(pax.get("GNU.sparse.name").unwrap_or(full_name))?;
         let kind = decode_kind(header, extensions, name)?;
+
         // As in Go, other kinds have no content, whatever their size says.
         if kind == Kind::File {
-            let size = pax
-                .number("size")
-                .unwrap_or_else(|| zero_if_blank(&header.as_old().size, header.entry_size()))?;
+            let size = match pax.number("size") {
+                Some(size) => size?,
+                None => zero_if_blank(&header.as_old().size, header.entry_size())?,
+            };
             self.start_content(size);
             self.sparse = SparseMap::read(header, pax, &mut self.content)?;
         }
@@ -196,6 +204,7 @@ fn decode_kind(header: &Header, extensions: &Extensions, name: &Path) -> io::Res
     };
     // The oldest format has no type for directories.
     let is_old_directory = header.as_old().linkflag == [0] && name.as_os_str().as_bytes().ends_with(b"/");
+
     Ok(match header.entry_type() {
         EntryType::Regular if is_old_directory => Kind::Directory,
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => Kind::File,
@@ -211,14 +220,6 @@ fn decode_kind(header: &Header, extensions: &Extensions, name: &Path) -> io::Res
 
 fn decode_attributes(header: &Header, pax: &Records) -> io::Result<Attributes> {
     let fields = header.as_old();
-    let owner = |key: &str, in_header: io::Result<u64>| {
-        let id = pax.number(key).unwrap_or(in_header)?;
-        // To chown, the highest ID means "unchanged".
-        u32::try_from(id)
-            .ok()
-            .filter(|id| *id != u32::MAX)
-            .ok_or_else(|| invalid_data("an owner's ID is too large"))
-    };
     let modified = match pax.get("mtime") {
         Some(time) => pax::parse_time(time)?,
         // A time before 1970 becomes 1970, as in containerd.
@@ -227,17 +228,26 @@ fn decode_attributes(header: &Header, pax: &Records) -> io::Result<Attributes> {
             tv_nsec: 0,
         },
     };
-    let xattr = |(name, value): (&[u8], &[u8])| Xattr {
-        name: OsStr::from_bytes(name).to_owned(),
-        value: value.to_vec(),
-    };
+    let xattrs = pax
+        .with_prefix("SCHILY.xattr.")
+        .map(|(name, value)| Xattr { name: OsStr::from_bytes(name).to_owned(), value: value.to_vec() });
+
     Ok(Attributes {
-        uid: owner("uid", zero_if_blank(&fields.uid, header.uid()))?,
-        gid: owner("gid", zero_if_blank(&fields.gid, header.gid()))?,
+        uid: decode_owner(pax, "uid", zero_if_blank(&fields.uid, header.uid()))?,
+        gid: decode_owner(pax, "gid", zero_if_blank(&fields.gid, header.gid()))?,
         mode: zero_if_blank(&fields.mode, header.mode())? & 0o7777,
         modified,
-        xattrs: pax.with_prefix("SCHILY.xattr.").map(xattr).collect(),
+        xattrs: xattrs.collect(),
     })
+}
+
+/// A PAX record overrides the header's field, even an invalid one.
+fn decode_owner(pax: &Records, key: &str, in_header: io::Result<u64>) -> io::Result<u32> {
+    match u32::try_from(pax.number(key).unwrap_or(in_header)?) {
+        // To chown, the highest ID means "unchanged".
+        Ok(u32::MAX) | Err(_) => Err(invalid_data("an owner's ID is too large")),
+        Ok(id) => Ok(id),
+    }
 }
 
 fn zero_if_blank<T: Default>(field: &[u8], decoded: io::Result<T>) -> io::Result<T> {

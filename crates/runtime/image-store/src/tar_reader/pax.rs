@@ -27,7 +27,7 @@ impl Records {
     /// An empty value is unset.
     pub fn get(&self, key: &str) -> Option<&[u8]> {
         let record = self.0.iter().rfind(|record| record.key == key.as_bytes())?;
-        Some(record.value.as_slice()).filter(|value| !value.is_empty())
+        if record.value.is_empty() { None } else { Some(&record.value) }
     }
 
     pub fn number(&self, key: &str) -> Option<io::Result<u64>> {
@@ -66,6 +66,7 @@ pub fn parse_time(text: &[u8]) -> io::Result<Timespec> {
     if text.starts_with(b"-") {
         return Ok(Timespec::default());
     }
+
     let (seconds, fraction) = split_at_byte(text, b'.').unwrap_or((text, b""));
     let mut nanoseconds = fraction.to_vec();
     nanoseconds.resize(9, b'0');

@@ -31,10 +31,12 @@ impl SparseMap {
             let numbers = read_header_blocks(header, content.get_mut())?;
             return SparseMap::new(&numbers, header.real_size()?, content.limit()).map(Some);
         }
+
         let Some(file_bytes) = pax.number("GNU.sparse.realsize").or_else(|| pax.number("GNU.sparse.size"))
         else {
             return Ok(None);
         };
+
         let numbers = if pax.get("GNU.sparse.major") == Some(b"1") {
             read_leading_lines(content)
         } else if let Some(list) = pax.get("GNU.sparse.map") {
@@ -58,6 +60,7 @@ impl SparseMap {
             }
             extents.push(offset..end);
         }
+
         let mapped_bytes: u64 = extents.iter().map(|extent| extent.end - extent.start).sum();
         if file_bytes > MAX_BLOB_BYTES || mapped_bytes != data_bytes {
             return Err(invalid_map());
@@ -69,6 +72,7 @@ impl SparseMap {
 fn read_header_blocks(header: &GnuHeader, input: &mut dyn Read) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
     append_slots(&header.sparse, &mut numbers)?;
+
     let mut has_more = header.is_extended();
     for _ in 0..MAX_MAP_BLOCKS {
         if !has_more {
@@ -101,6 +105,7 @@ fn read_leading_lines(content: &mut dyn Read) -> io::Result<Vec<u64>> {
                 line.push(byte);
                 continue;
             }
+
             numbers.push(parse_decimal(&line)?);
             line.clear();
             if numbers.len() as u64 > numbers[0].saturating_mul(2) {

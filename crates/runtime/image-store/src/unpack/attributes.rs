@@ -38,6 +38,7 @@ pub fn apply(path: &Path, kind: &Kind, attributes: &Attributes) -> io::Result<()
         }
         result => result?,
     }
+
     for xattr in &attributes.xattrs {
         set_xattr(path, kind, xattr)?;
     }
@@ -61,6 +62,7 @@ fn set_xattr(path: &Path, kind: &Kind, xattr: &Xattr) -> io::Result<()> {
     let Err(error) = rustix::fs::lsetxattr(path, &xattr.name, &xattr.value, XattrFlags::empty()) else {
         return Ok(());
     };
+
     // Images carry attributes of other systems, and Linux allows `user.` only on files and directories.
     let is_unsupported = match error {
         Errno::NOTSUP => true,
@@ -70,6 +72,7 @@ fn set_xattr(path: &Path, kind: &Kind, xattr: &Xattr) -> io::Result<()> {
     if !is_unsupported {
         return Err(io::Error::new(error.kind(), format!("failed to set {:?}: {error}", xattr.name)));
     }
+
     static WARNING: Once = Once::new();
     WARNING.call_once(|| tracing::warn!(?path, name = ?xattr.name, %error, "leaving out extended attributes that this node cannot store"));
     Ok(())
@@ -81,6 +84,7 @@ pub fn read(file: &Found) -> io::Result<Attributes> {
         Err(Errno::NOTSUP) => 0,
         result => result?,
     };
+
     let mut xattrs = Vec::new();
     for name in names[..names_length].split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
         let name = OsStr::from_bytes(name).to_owned();
@@ -88,6 +92,7 @@ pub fn read(file: &Found) -> io::Result<Attributes> {
         let length = rustix::fs::lgetxattr(&file.path, &name, &mut buffer[..])?;
         xattrs.push(Xattr { name, value: buffer[..length].to_vec() });
     }
+
     let metadata = &file.metadata;
     Ok(Attributes {
         uid: metadata.uid(),

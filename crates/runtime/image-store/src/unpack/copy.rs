@@ -43,7 +43,10 @@ pub fn copy_tree(source: &Path, destination: &Path) -> io::Result<()> {
     }
 
     // Last, because new entries change a directory's time and inherit its default ACL.
-    directories.iter().try_for_each(|(original, copy)| copy_attributes(original, &Kind::Directory, copy))
+    for (original, copy) in &directories {
+        copy_attributes(original, &Kind::Directory, copy)?;
+    }
+    Ok(())
 }
 
 fn copy_file(original: &Found, copy: &Path) -> io::Result<Kind> {

@@ -42,6 +42,7 @@ pub fn unpack_layer(tar: &mut dyn Read, directory: &Path, lower_layers: &[PathBu
         directory_times: Vec::new(),
         directory_list_bytes: 0,
     };
+
     let mut reader = TarReader::new(tar);
     while let Some(entry) = reader.next_entry()? {
         let added = unpacker.add_entry(&entry, &mut reader);
@@ -75,8 +76,9 @@ struct DirectoryTime {
 impl Unpacker<'_> {
     fn add_entry(&mut self, entry: &Entry, reader: &mut TarReader<'_>) -> io::Result<()> {
         // As in containerd, a layer cannot change the root directory itself.
-        let Some((parent, name)) = entry.path.parent().zip(entry.path.file_name()) else { return Ok(()) };
+        let (Some(parent), Some(name)) = (entry.path.parent(), entry.path.file_name()) else { return Ok(()) };
         let parent = self.prepare_parent(parent)?;
+
         if name == OPAQUE_MARKER {
             return overlay::set_opaque(&self.root.join(parent));
         }
@@ -86,6 +88,7 @@ impl Unpacker<'_> {
             }
             return self.add_whiteout(&parent.join(OsStr::from_bytes(hidden)));
         }
+
         let relative = parent.join(name);
         match &entry.kind {
             Kind::Directory => return self.add_directory(&relative, &entry.attributes),
@@ -113,9 +116,12 @@ impl Unpacker<'_> {
     /// Resolves and creates the directory of an entry. As in containerd, only this layer's symlinks are followed: one of
     /// a lower layer is covered by a directory.
     fn prepare_parent(&mut self, in_archive: &Path) -> io::Result<PathBuf> {
-        if let Some(parent) = self.last_parent.as_ref().filter(|parent| parent.in_archive == in_archive) {
+        if let Some(parent) = &self.last_parent
+            && parent.in_archive == in_archive
+        {
             return Ok(parent.resolved.clone());
         }
+
         let mut resolved = in_archive.to_owned();
         if self.open_directory(&resolved).is_err() {
             resolved = overlay::resolve(&self.stack[..1], in_archive)?;
@@ -181,12 +187,14 @@ impl Unpacker<'_> {
             }
             None => fs::create_dir(&path)?,
         }
+
         self.directory_list_bytes += size_of::<DirectoryTime>() + relative.as_os_str().len();
         if self.directory_list_bytes > MAX_DIRECTORY_LIST_BYTES {
             return Err(invalid_data("the list of the layer's directories is larger than 128 MiB"));
         }
         self.directory_times
             .push(DirectoryTime { relative: relative.to_owned(), modified: attributes.modified });
+
         attributes::apply(&path, &Kind::Directory, attributes)
     }
 
@@ -210,11 +218,13 @@ impl Unpacker<'_> {
         let found = overlay::find(&self.stack, &target)?
             .filter(|found| !found.metadata.is_dir())
             .ok_or_else(missing)?;
+
         let own_path = self.root.join(&target);
         if found.path != own_path {
             self.prepare_parent(&parent)?;
             copy_up(&found, &own_path)?;
         }
+
         // GNU tar writes a file that is named twice as a link to itself.
         if target == relative {
             return Ok(());

@@ -76,6 +76,7 @@ pub fn find(layers: &[PathBuf], relative: &Path) -> io::Result<Option<Found>> {
             }
             hides_lower_layers |= layers.len() > 1 && is_opaque(&path)?;
         }
+
         if hides_lower_layers {
             break;
         }
@@ -95,12 +96,15 @@ pub fn resolve(layers: &[PathBuf], path: &Path) -> io::Result<PathBuf> {
             resolved.pop();
         } else if name != "." {
             resolved.push(name);
-            if let Some(link) = find(layers, &resolved)?.filter(|found| found.metadata.is_symlink()) {
+            if let Some(link) = find(layers, &resolved)?
+                && link.metadata.is_symlink()
+            {
                 resolved.pop();
                 pending.extend(fs::read_link(link.path)?.iter().rev().map(OsString::from));
                 symlink_count += 1;
             }
         }
+
         if symlink_count > MAX_SYMLINKS {
             return Err(Errno::LOOP.into());
         }

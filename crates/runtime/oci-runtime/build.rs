@@ -11,10 +11,12 @@ fn main() {
     if !features.split(',').any(|feature| feature == "crt-static") {
         return;
     }
+
     let linker = var("RUSTC_LINKER").unwrap_or_else(|_| "cc".to_owned());
     let found = std::process::Command::new(linker).arg("-print-file-name=libseccomp.a").output();
     let archive = String::from_utf8(found.expect("the linker runs").stdout).expect("its path is UTF-8");
     let archive = archive.trim();
+
     let out = var("OUT_DIR").expect("cargo names the output directory");
     std::fs::copy(archive, Path::new(&out).join("libseccomp.a")).expect("libseccomp-dev is installed");
     println!("cargo::rerun-if-changed={archive}");

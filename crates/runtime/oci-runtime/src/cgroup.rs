@@ -29,6 +29,7 @@ pub(crate) fn hierarchies() -> io::Result<Vec<PathBuf>> {
     if is_unified() {
         return Ok(vec![MOUNT_POINT.into()]);
     }
+
     let mut roots = Vec::new();
     for entry in std::fs::read_dir(MOUNT_POINT)? {
         let entry = entry?;
@@ -57,10 +58,15 @@ pub(crate) fn create_and_join(spec: &Spec) -> Result<()> {
     let Some(path) = path_of(spec) else { return Ok(()) };
     let resources = resources_of(spec)?;
     let devices = allowed_devices(resources)?;
+
     if path.ends_with(".scope") {
         let oom_group = resources.unified().as_ref().and_then(|settings| settings.get("memory.oom.group"));
-        let devices = devices.as_deref().filter(|_| !is_unified());
-        block_on(host::cgroup::start_scope(path, devices, oom_group.is_some_and(|value| value == "1")))?;
+        let scope_devices = if is_unified() { None } else { devices.as_deref() };
+        block_on(host::cgroup::start_scope(
+            path,
+            scope_devices,
+            oom_group.is_some_and(|value| value == "1"),
+        ))?;
     }
 
     if !is_unified() {
@@ -130,6 +136,7 @@ fn apply(path: &str, resources: &LinuxResources) -> Result<()> {
             pids: None,
         };
         block_on(host::cgroup::record_scope_limits(&Hierarchy::detect()?, path, &limits))?;
+
         // systemd has just reset what it has no property for.
         for (file, value) in resources.unified().iter().flatten() {
             std::fs::write(directory(MOUNT_POINT, path).join(file), value)?;
@@ -150,13 +157,15 @@ fn allowed_devices(resources: &LinuxResources) -> Result<Option<Vec<AllowedDevic
     let mut allowed =
         vec![mknod(DeviceKind::Block), mknod(DeviceKind::Character), usable(PSEUDO_TERMINAL_MAJOR, None)];
     allowed.extend(STANDARD_DEVICES.map(|(major, minor)| usable(major, Some(minor))));
+
     for (index, rule) in resources.devices().iter().flatten().enumerate() {
         let kind = match (rule.allow(), rule.typ().unwrap_or(LinuxDeviceType::A)) {
             (false, LinuxDeviceType::A) if index == 0 => continue,
             (true, LinuxDeviceType::A) => return Ok(None),
             (true, LinuxDeviceType::B) => DeviceKind::Block,
             (true, LinuxDeviceType::C) => DeviceKind::Character,
-            _ => bail!("unsupported device rule {rule:?}"),
+            (true, _) => bail!("unsupported device rule: allow {rule}"),
+            (false, _) => bail!("unsupported device rule: deny {rule}"),
         };
         allowed.push(AllowedDevice {
             kind,

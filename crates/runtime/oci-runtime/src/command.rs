@@ -66,6 +66,7 @@ pub fn run_if_launcher() -> Option<ExitCode> {
     if std::env::args_os().nth(1)? != SUBCOMMAND {
         return None;
     }
+
     match run(Flags::parse_from(std::env::args_os().skip(1))) {
         Ok(()) => Some(ExitCode::SUCCESS),
         Err(error) => {
@@ -78,6 +79,7 @@ pub fn run_if_launcher() -> Option<ExitCode> {
 fn run(flags: Flags) -> Result<()> {
     let bundle = flags.bundle.as_path();
     let mut spec: Spec = serde_json::from_slice(&read(&bundle.join(SPEC_FILE))?)?;
+
     match flags.command {
         Command::Run(flags) => {
             let _namespaces = namespaces::open_joined(&mut spec)?;

@@ -34,9 +34,11 @@ pub fn create_standard(root: &ContainerRoot) -> Result<()> {
         create(root, &device)?;
     }
 
-    let core = Path::new("/proc/kcore").exists().then_some(("/dev/core", "/proc/kcore"));
-    for (path, target) in LINKS.into_iter().chain(core) {
+    for (path, target) in LINKS {
         root.create(Path::new(path), &InodeType::Symlink(target.into()))?;
+    }
+    if Path::new("/proc/kcore").exists() {
+        root.create(Path::new("/dev/core"), &InodeType::Symlink("/proc/kcore".into()))?;
     }
     Ok(())
 }

@@ -49,7 +49,7 @@ impl Launch<'_> {
         let mut state = State::new(self.id, ContainerStatus::Creating, None, self.bundle.to_owned());
         state.annotations.clone_from(spec.annotations());
         let (errors_reader, errors) = io::pipe()?;
-        let (mut pid_reader, pid) = io::pipe()?;
+        let (mut pid_reader, pid_writer) = io::pipe()?;
         let (own_steps, steps) = UnixStream::pair()?;
 
         // The third process is a child of this one until it runs, and then of the monitor.
@@ -59,7 +59,7 @@ impl Launch<'_> {
         let mut own_steps = Some(own_steps);
         let second = setup::fork(|| {
             drop(own_steps.take());
-            match self.enter_and_fork(spec, &state, pid, &steps, &errors) {
+            match self.enter_and_fork(spec, &state, pid_writer, &steps, &errors) {
                 Ok(()) => 0,
                 Err(error) => report(&errors, &error),
             }
@@ -68,9 +68,7 @@ impl Launch<'_> {
         let steps = own_steps.expect("only the child takes it");
         rustix::process::waitpid(Some(second), WaitOptions::empty())?;
 
-        let mut pid = [0; 4];
-        let third =
-            pid_reader.read_exact(&mut pid).ok().and_then(|()| Pid::from_raw(i32::from_ne_bytes(pid)));
+        let third = read_pid(&mut pid_reader);
         let process = third.and_then(|pid| Identity::of(pid.as_raw_nonzero().get()));
         let started = process.context(KILLED_MESSAGE).and_then(|process| {
             record(process)?;
@@ -141,6 +139,13 @@ impl Launch<'_> {
         let mut pid = pid.expect("only the child takes it");
         Ok(pid.write_all(&third.as_raw_nonzero().get().to_ne_bytes())?)
     }
+}
+
+/// `None` if the second process died before it reported the third.
+fn read_pid(reader: &mut PipeReader) -> Option<Pid> {
+    let mut bytes = [0; 4];
+    reader.read_exact(&mut bytes).ok()?;
+    Pid::from_raw(i32::from_ne_bytes(bytes))
 }
 
 /// Waits until the third process has executed its command or exited, which closes the pipe.
@@ -247,6 +252,7 @@ fn enter_namespaces(spec: &Spec) -> Result<()> {
         create_syscall().set_id(0.into(), 0.into())?;
         rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable)?;
     }
+
     setup::leave_session_keyring().context("failed to create a session keyring")?;
     all.apply_namespaces(|kind| kind != CloneFlags::CLONE_NEWUSER)
         .context("failed to enter the namespaces")?;

@@ -64,6 +64,7 @@ impl MountPlan {
             variant.options_mut().get_or_insert_default().extend(option.map(str::to_owned));
             variant
         };
+
         if cgroup::is_unified() {
             // Outside a cgroup namespace, a new mount would reset the options of the host's.
             self.mounts.push(match namespaces::find(spec, LinuxNamespaceType::Cgroup) {
@@ -80,6 +81,7 @@ impl MountPlan {
             hierarchy.set_destination(root);
             self.mounts.push(hierarchy);
         }
+
         for entry in std::fs::read_dir(cgroup::MOUNT_POINT)? {
             let path = entry?.path();
             if path.is_link() {
@@ -98,6 +100,7 @@ pub fn has_option(mount: &Mount, name: &str) -> bool {
 fn stage_for_user_namespace(user_namespace: &File, rootfs: &Path, mounts: &mut [Mount]) -> Result<PathBuf> {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS)?;
     rustix::mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+
     let staged_path = |index: usize| Path::new(STAGING_DIRECTORY).join(index.to_string());
     // All are opened first, since some may be below the staging directory.
     let mut trees = vec![clone_tree(rootfs)?];
@@ -107,6 +110,7 @@ fn stage_for_user_namespace(user_namespace: &File, rootfs: &Path, mounts: &mut [
         if mount.uid_mappings().is_some() {
             map_ids(&tree, user_namespace).with_context(|| format!("failed to mount {source:?}"))?;
         }
+
         // Set from outside the user namespace, it cannot be undone inside.
         if has_option(mount, "rro") {
             set_attributes(&tree, &adding(MountAttrFlags::MOUNT_ATTR_RDONLY), Extent::WholeTree)?;
@@ -115,6 +119,7 @@ fn stage_for_user_namespace(user_namespace: &File, rootfs: &Path, mounts: &mut [
         }
         trees.push(tree);
     }
+
     rustix::mount::mount("tmpfs", STAGING_DIRECTORY, "tmpfs", MountFlags::empty(), c"mode=711")
         .with_context(|| format!("failed to mount {STAGING_DIRECTORY}"))?;
     for (index, tree) in trees.iter().enumerate() {

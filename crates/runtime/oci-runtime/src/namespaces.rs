@@ -34,35 +34,45 @@ pub fn path_of_process(pid: i32, kind: LinuxNamespaceType) -> PathBuf {
 pub(crate) fn create_user_and_network(spec: &Spec) -> Result<()> {
     let linux = spec.linux().as_ref().context("the spec has no Linux section")?;
     let (mut to_child, mut to_parent) = UnixStream::pair()?;
-    let child = host::containers::setup::fork(move || {
-        let mut hold = || -> io::Result<()> {
-            rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-            nix::sched::unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)?;
-            to_parent.write_all(&[0])?;
-            to_parent.read_exact(&mut [0])
-        };
-        hold().inspect_err(|error| eprintln!("{error}")).is_err().into()
+    let child = host::containers::setup::fork(move || match hold_new_namespaces(&mut to_parent) {
+        Ok(()) => 0,
+        Err(error) => {
+            eprintln!("{error}");
+            1
+        }
     })?;
     to_child
         .read_exact(&mut [0])
         .context("the kernel refused it; see the sysctl user.max_user_namespaces")?;
+
     let pid = child.as_raw_nonzero().get();
     for (file, mappings) in [("uid_map", linux.uid_mappings()), ("gid_map", linux.gid_mappings())] {
-        let line = |range: &LinuxIdMapping| {
-            format!("{} {} {}\n", range.container_id(), range.host_id(), range.size())
-        };
-        let text: String = mappings.iter().flatten().map(line).collect();
+        let text: String = mappings.iter().flatten().map(id_map_line).collect();
         std::fs::write(format!("/proc/{pid}/{file}"), text)
             .with_context(|| format!("failed to write {file}"))?;
     }
+
     for kind in [LinuxNamespaceType::User, LinuxNamespaceType::Network] {
         if let Some(path) = find(spec, kind).and_then(|namespace| namespace.path().as_ref()) {
             pin(&path_of_process(pid, kind), path)?;
         }
     }
+
     to_child.write_all(&[0])?;
     rustix::process::waitpid(Some(child), WaitOptions::empty())?;
     Ok(())
+}
+
+/// Runs in a child, which keeps the namespaces alive until its parent has mounted them.
+fn hold_new_namespaces(to_parent: &mut UnixStream) -> io::Result<()> {
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    nix::sched::unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNET)?;
+    to_parent.write_all(&[0])?;
+    to_parent.read_exact(&mut [0])
+}
+
+fn id_map_line(range: &LinuxIdMapping) -> String {
+    format!("{} {} {}\n", range.container_id(), range.host_id(), range.size())
 }
 
 fn pin(namespace: &Path, path: &Path) -> Result<()> {

@@ -88,17 +88,17 @@ impl<'a> FinalSteps<'a> {
         let cwd = self.process.cwd();
         // pathrs follows no link in /proc, which could lead out of the container (CVE-2024-21626).
         let root = pathrs::Root::open("/")?;
-        let directory = root.resolve(cwd);
-        let entered =
-            directory.map_err(anyhow::Error::from).and_then(|found| Ok(rustix::process::fchdir(found)?));
+        let entered = match root.resolve(cwd) {
+            Ok(directory) => rustix::process::fchdir(directory).map_err(anyhow::Error::from),
+            Err(error) => Err(error.into()),
+        };
         self.become_user()?;
+
         // An NFS volume with root squashing may be open to the user only.
-        if let Err(error) = entered {
-            let as_user =
-                root.resolve(cwd).map_err(|_| error).and_then(|found| Ok(rustix::process::fchdir(found)?));
-            as_user.with_context(|| format!("failed to change to the working directory {cwd:?}"))?;
-        }
-        Ok(())
+        let Err(error_as_root) = entered else { return Ok(()) };
+        let describe_failure = || format!("failed to change to the working directory {cwd:?}");
+        let Ok(directory) = root.resolve(cwd) else { return Err(error_as_root.context(describe_failure())) };
+        rustix::process::fchdir(directory).with_context(describe_failure)
     }
 
     fn become_user(&self) -> Result<()> {
@@ -109,12 +109,14 @@ impl<'a> FinalSteps<'a> {
         if self.may_set_groups {
             system.set_groups(&groups).context("failed to set the supplementary groups")?;
         }
+
         system
             .set_id(user.uid().into(), user.gid().into())
             .with_context(|| format!("failed to switch to user {} and group {}", user.uid(), user.gid()))?;
         // Changing the user resets this to the sysctl fs.suid_dumpable.
         rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
         capabilities::reset_effective(system.as_ref())?;
+
         if self.process.terminal() == Some(true) {
             match std::os::unix::fs::fchown(io::stdin(), Some(user.uid()), None) {
                 // The devpts of a volume can be read-only. The terminal is open already.
@@ -127,15 +129,16 @@ impl<'a> FinalSteps<'a> {
 
     fn drop_privileges(&self, env: Vec<CString>) -> Result<Command> {
         setup::reset_signals()?;
-        let load_seccomp = || self.seccomp.map_or(Ok(()), Filter::load);
+
         // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN. With it, the filter comes last and needs to allow less.
         let has_no_new_privileges = self.process.no_new_privileges() == Some(true);
-        if !has_no_new_privileges {
-            load_seccomp()?;
+        if !has_no_new_privileges && let Some(filter) = self.seccomp {
+            filter.load()?;
         }
         let kept = self.process.capabilities().as_ref().context("the spec has no capabilities")?;
         capabilities::drop_privileges(kept, create_syscall().as_ref())
             .context("failed to set capabilities")?;
+
         let args = self.process.args().clone().unwrap_or_default();
         let variables = self.process.env().as_deref().unwrap_or_default();
         let program = find_program(args.first().context("no command specified")?, variables)?;
@@ -144,9 +147,11 @@ impl<'a> FinalSteps<'a> {
             args: c_strings(args).context("an argument contains a NUL byte")?,
             env,
         };
-        if has_no_new_privileges {
-            load_seccomp()?;
+
+        if has_no_new_privileges && let Some(filter) = self.seccomp {
+            filter.load()?;
         }
+
         if self.start_hooks.is_some() {
             let default_env = libcontainer::utils::parse_env(variables);
             let pid = nix::unistd::getpid();
@@ -189,24 +194,27 @@ fn c_strings(strings: Vec<String>) -> Option<Vec<CString>> {
     strings.into_iter().map(|string| CString::new(string).ok()).collect()
 }
 
-/// An error in Go's words, which users search for and `skiff why` recognises.
+/// An error as Go prints it, which users search for and `skiff why` recognises.
 fn describe(error: &io::Error) -> String {
     let message = error.to_string().to_lowercase();
     message.split(" (os error").next().unwrap_or_default().to_owned()
 }
 
+/// By the mode alone: `access` ignores the capabilities of users other than root, and `execve` checks again anyway.
+fn is_executable(path: &Path) -> io::Result<bool> {
+    let file = path.stat()?;
+    Ok(file.is_file() && file.permissions().mode() & 0o111 != 0)
+}
+
 fn find_program(name: &str, env: &[String]) -> Result<PathBuf> {
-    // By the mode alone: `access` ignores the capabilities of users other than root, and `execve` has the last word.
-    let is_executable =
-        |path: &Path| path.stat().map(|file| file.is_file() && file.permissions().mode() & 0o111 != 0);
     if name.contains('/') {
-        let found = is_executable(Path::new(name));
-        let found =
-            found.map_err(|error| anyhow::anyhow!("exec: {name:?}: stat {name}: {}", describe(&error)))?;
+        let may_execute = is_executable(Path::new(name))
+            .map_err(|error| anyhow::anyhow!("exec: {name:?}: stat {name}: {}", describe(&error)))?;
         ensure!(!Path::new(name).is_directory(), "exec: {name:?}: is a directory: permission denied");
-        ensure!(found, "exec: {name:?}: permission denied");
+        ensure!(may_execute, "exec: {name:?}: permission denied");
         return Ok(name.into());
     }
+
     let path = env.iter().find_map(|variable| variable.strip_prefix("PATH=")).unwrap_or_default();
     let mut found = None;
     for candidate in path.split(':').map(|directory| Path::new(directory).join(name)) {
@@ -230,9 +238,13 @@ fn home_directory(uid: u32) -> Option<Vec<u8>> {
     file.take(MAX_PASSWD_BYTES).read_to_end(&mut bytes).ok()?;
 
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
-    lines.filter(|line| !line.starts_with(b"#")).find_map(|line| {
+    for line in lines.filter(|line| !line.starts_with(b"#")) {
         let fields: Vec<_> = line.split(|byte| *byte == b':').collect();
-        let id = str::from_utf8(fields.get(2)?).ok()?;
-        (id.parse() == Ok(uid)).then_some(fields.get(5)?.to_vec())
-    })
+        if let [_name, _password, id, _gid, _comment, home, ..] = fields[..]
+            && str::from_utf8(id).is_ok_and(|id| id.parse() == Ok(uid))
+        {
+            return Some(home.to_vec());
+        }
+    }
+    None
 }

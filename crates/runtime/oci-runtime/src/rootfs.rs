@@ -59,6 +59,7 @@ impl<'a> Rootfs<'a> {
             Some("rshared") => MountPropagationFlags::SHARED,
             Some(other) => bail!("unsupported propagation of the root {other:?}"),
         };
+
         let root = bind_root(&plan.rootfs, propagation).context("failed to mount the container's root")?;
         for path in ["/dev", "/proc", "/sys"] {
             ensure!(
@@ -195,6 +196,7 @@ impl<'a> Rootfs<'a> {
         for path in self.linux.readonly_paths().iter().flatten() {
             self.make_read_only(path).with_context(|| format!("failed to make {path:?} read-only"))?;
         }
+
         let null = NullDevice::find(&self.root)?;
         for path in self.linux.masked_paths().iter().flatten() {
             self.mask(path, &null).with_context(|| format!("failed to mask {path:?}"))?;

@@ -109,7 +109,7 @@ fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
         // libseccomp refuses a rule that changes nothing.
         if action != default_action {
             add_rule(&mut context, action, rule)
-                .with_context(|| format!("the rule for {:?}", rule.names()))?;
+                .with_context(|| format!("the rule for {:?}", rule.names().join(", ")))?;
         }
     }
 

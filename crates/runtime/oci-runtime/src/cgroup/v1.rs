@@ -39,7 +39,10 @@ impl Cgroup<'_> {
 
     pub fn allow_only(&self, devices: &[AllowedDevice]) -> Result<()> {
         self.write("devices.deny", "a")?;
-        devices.iter().try_for_each(|device| self.write("devices.allow", device_rule(device)))
+        for device in devices {
+            self.write("devices.allow", device_rule(device))?;
+        }
+        Ok(())
     }
 
     /// Sets the limits that the CRI has. One that `resources` lacks stays as it is.
@@ -50,7 +53,10 @@ impl Cgroup<'_> {
         if let Some(memory) = resources.memory() {
             self.limit_memory(memory)?;
         }
-        resources.hugepage_limits().iter().flatten().try_for_each(|pages| self.limit_huge_pages(pages))
+        for pages in resources.hugepage_limits().iter().flatten() {
+            self.limit_huge_pages(pages)?;
+        }
+        Ok(())
     }
 
     fn limit_cpu(&self, cpu: &LinuxCpu) -> Result<()> {
@@ -118,7 +124,8 @@ impl Cgroup<'_> {
     }
 
     fn write_if_set(&self, name: &str, value: Option<impl Display>) -> Result<()> {
-        value.map_or(Ok(()), |value| self.write(name, value))
+        let Some(value) = value else { return Ok(()) };
+        self.write(name, value)
     }
 }
 

@@ -60,7 +60,8 @@ pub(crate) fn cni_result(record: &BridgeRecord, cni_version: &str, netns: &Path)
 pub(crate) struct NewPort {
     host: RouteSocket,
     pod: RouteSocket,
-    host_links: [String; 2],
+    veth: String,
+    bridge: String,
     mac: MacAddress,
 }
 
@@ -70,6 +71,7 @@ impl NewPort {
         let namespace = File::open(netns).map_err(Error::file(netns))?;
         let host = RouteSocket::open()?;
         ensure_bridge(&host, config)?;
+
         // IPv4 sorts first, and its addresses are the ones that are reused soon.
         let primary = record.addresses.iter().map(|address| address.ip).min();
         let mac = mac_of(primary.ok_or(Error::NoAddress)?);
@@ -82,12 +84,14 @@ impl NewPort {
             peer_mac: mac,
             peer_namespace: namespace.as_raw_fd(),
         })])?;
+
         // A bridge port needs no address, and must not take a pod for a router.
         set_ipv6_option(veth, "disable_ipv6", 1)?;
         host.apply(&[Change::EnableHairpin(veth.clone()), Change::SetUp(veth.clone())])?;
-        let pod = links::in_namespace(&namespace, || configure_pod(&record.addresses));
-        let pod = pod.map_err(Error::file(netns))??;
-        Ok(Self { host, pod, host_links: [veth.clone(), config.bridge.clone()], mac })
+
+        let configured = links::in_namespace(&namespace, || configure_pod(&record.addresses));
+        let pod = configured.map_err(Error::file(netns))??;
+        Ok(Self { host, pod, veth: veth.clone(), bridge: config.bridge.clone(), mac })
     }
 
     /// Waits until packets pass, then tells the neighbours who has the pod's addresses now.
@@ -105,12 +109,13 @@ impl NewPort {
     }
 
     fn try_announce(&self) -> Result<(), Error> {
-        let [veth, bridge] = &self.host_links;
-        for (socket, link) in [(&self.pod, POD_INTERFACE), (&self.host, veth), (&self.host, bridge)] {
+        let Self { host, pod, veth, bridge, .. } = self;
+        for (socket, link) in [(pod, POD_INTERFACE), (host, veth), (host, bridge)] {
             if !socket.is_running(link)? {
                 return Err(Error::LinkDown(link.to_owned()));
             }
         }
+
         // Setting the MAC address, even to the same one, sends a gratuitous ARP and an unsolicited neighbour advertisement.
         // They matter if the previous owner was attached by a plugin, or had another address in the other family.
         Ok(self.pod.apply(&[Change::SetMac(POD_INTERFACE.to_owned(), self.mac)])?)
@@ -134,11 +139,13 @@ fn ensure_bridge(host: &RouteSocket, config: &BridgeConfig) -> Result<(), Error>
         // Packets are not forwarded to a new neighbour while the link-local address is tentative.
         set_ipv6_option(name, "accept_dad", 0)?;
     }
+
     let mut changes = vec![Change::SetUp(name.clone())];
     for subnet in &config.subnets {
         let family = IpFamily::of(subnet.addr());
         let forwarding = family.select("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding");
         ensure_sysctl(forwarding, 1).map_err(Error::Sysctl)?;
+
         let gateway = IpNet::new_assert(ipam::gateway(*subnet), subnet.prefix_len());
         if present.contains(&gateway) {
             continue;
@@ -159,6 +166,7 @@ fn configure_pod(addresses: &[PodAddress]) -> Result<RouteSocket, Error> {
     let link = || POD_INTERFACE.to_owned();
     // In hairpin mode, the pod would receive its own probes for duplicates.
     set_ipv6_option(POD_INTERFACE, "accept_dad", 0)?;
+
     let mut changes = vec![Change::SetUp("lo".to_owned()), Change::SetUp(link())];
     for PodAddress { ip, prefix } in addresses.iter().copied() {
         if ip.is_ipv4() {
@@ -168,12 +176,14 @@ fn configure_pod(addresses: &[PodAddress]) -> Result<RouteSocket, Error> {
             set_ipv6_option(POD_INTERFACE, "disable_ipv6", 0)?;
             set_ipv6_option(POD_INTERFACE, "ndisc_notify", 1)?;
         }
+
         let address = IpNet::new_assert(ip, prefix);
         let everywhere = IpNet::new_assert(ip, 0).trunc();
         let route = Route { destination: everywhere, gateway: ipam::gateway(address), link: link() };
         changes.push(Change::ReplaceSubnetAddress(link(), address));
         changes.push(Change::ReplaceRoute { route, onlink: false, protocol: PROTOCOL_BOOT });
     }
+
     let socket = RouteSocket::open()?;
     socket.apply(&changes)?;
     Ok(socket)

@@ -31,19 +31,24 @@ pub(crate) fn capability_values(attachment: &Attachment<'_>) -> Result<Map<Strin
     let config = attachment.config;
     let mut values = Map::new();
     values.insert("io.kubernetes.cri.pod-annotations".to_owned(), json!(config.annotations));
+
     let ports = HostPort::all_of(config)?;
     if !ports.is_empty() {
         values.insert("portMappings".to_owned(), ports.iter().map(port_mapping).collect());
     }
+
     let bandwidth = bandwidth_limits(attachment)?;
     if !bandwidth.is_empty() {
         values.insert("bandwidth".to_owned(), bandwidth.into());
     }
+
     if let Some(dns) = &config.dns_config {
         let dns = json!({"servers": dns.servers, "searches": dns.searches, "options": dns.options});
         values.insert("dns".to_owned(), dns);
     }
-    if let Some(linux) = config.linux.as_ref().filter(|linux| !linux.cgroup_parent.is_empty()) {
+    if let Some(linux) = &config.linux
+        && !linux.cgroup_parent.is_empty()
+    {
         values.insert("cgroupPath".to_owned(), linux.cgroup_parent.as_str().into());
     }
     Ok(values)
@@ -68,6 +73,7 @@ fn bandwidth_limits(attachment: &Attachment<'_>) -> Result<Map<String, Value>, E
             let expected = "a quantity between 1k and 1P";
             return Err(Error::InvalidSandbox { field, value: text.clone(), expected });
         };
+
         limits.insert(format!("{direction}Rate"), rate.into());
         // The plugin requires a burst and pods cannot state one. This is containerd's.
         limits.insert(format!("{direction}Burst"), u32::MAX.into());

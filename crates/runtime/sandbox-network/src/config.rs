@@ -46,12 +46,14 @@ impl ConfigList {
         let paths = list_files(directory, &["conf", "conflist", "json"])?;
         let path = paths.first().ok_or_else(|| Error::NoConfig(directory.to_owned()))?;
         let invalid = |reason| Error::InvalidConfig(path.clone(), reason);
+
         let document = read_json(path)?;
         let mut list = Self::deserialize(&document).map_err(Error::malformed(path))?;
         if !is_valid_name(&list.name) {
             return Err(invalid("the name must consist of letters, digits, '_', '.' and '-'"));
         }
         list.select_version(document.array_field("cniVersions"));
+
         if path.extension().is_some_and(|extension| extension != "conflist") {
             list.plugins = vec![document];
         } else if document["loadOnlyInlinedPlugins"] != true {
@@ -60,6 +62,7 @@ impl ConfigList {
                 list.plugins.push(read_json(&path)?);
             }
         }
+
         if list.plugins.is_empty() {
             return Err(invalid("it has no plugins"));
         }
@@ -87,9 +90,13 @@ impl ConfigList {
 
     /// `None` unless this begins with exactly what the kubelet writes, so that no setting is ever ignored.
     pub fn as_own_network(&self) -> Option<BridgeConfig> {
-        let plugin = self.plugins.first().filter(|_| self.name == OWN_NETWORK)?;
+        if self.name != OWN_NETWORK {
+            return None;
+        }
+        let plugin = self.plugins.first()?;
         let bridge = plugin["bridge"].as_str().filter(|name| is_valid_name(name))?;
         let data_dir = plugin["ipam"]["dataDir"].as_str()?;
+
         let mut subnets: Vec<IpNet> = Vec::new();
         let mut ranges = Vec::new();
         let mut routes = Vec::new();
@@ -104,6 +111,7 @@ impl ConfigList {
             ranges.push(json!([{"subnet": cidr}]));
             routes.push(json!({"dst": family.select("0.0.0.0/0", "::/0")}));
         }
+
         let mut expected = json!({
             "type": "bridge",
             "bridge": bridge,
@@ -117,6 +125,7 @@ impl ConfigList {
         if let Some(mtu) = mtu {
             expected["mtu"] = mtu.into();
         }
+
         if subnets.is_empty() || !self.plugins.starts_with(&[expected, own_portmap()]) {
             return None;
         }

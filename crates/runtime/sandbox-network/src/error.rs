@@ -40,7 +40,7 @@ pub enum Error {
     #[error("timed out waiting for the link {0} to come up")]
     LinkDown(String),
     /// A plugin is not installed.
-    #[error("failed to find the CNI plugin {0:?} in {1:?}")]
+    #[error("failed to find the CNI plugin {:?} in {}", .0, join_paths(.1))]
     PluginMissing(String, Vec<PathBuf>),
     /// Skiff was called as a CNI plugin for something other than its own network.
     #[error(
@@ -88,6 +88,10 @@ impl Error {
     pub(crate) fn malformed(path: &Path) -> impl Fn(serde_json::Error) -> Self + Copy {
         move |error| Self::Malformed(path.to_owned(), error)
     }
+}
+
+fn join_paths(paths: &[PathBuf]) -> String {
+    paths.iter().map(|path| path.display().to_string()).collect::<Vec<_>>().join(", ")
 }
 
 /// Turns "not found" into `None`.

@@ -67,6 +67,7 @@ impl HostPorts {
         if forwards.is_empty() {
             return Ok(());
         }
+
         let mut state = self.state.lock().await;
         state.insert(sandbox, bridge, forwards);
         if let Err(error) = self.load(&state).await {
@@ -74,6 +75,7 @@ impl HostPorts {
             state.by_sandbox.remove(sandbox);
             return Err(error);
         }
+
         delete_udp_flows(forwards, bypasses_pod).await;
         Ok(())
     }
@@ -83,6 +85,7 @@ impl HostPorts {
         if forwards.is_empty() {
             return Ok(());
         }
+
         let mut state = self.state.lock().await;
         state.bridges.insert(bridge.to_owned());
         state.by_sandbox.remove(sandbox);
@@ -121,6 +124,7 @@ impl HostPorts {
             self.repair().await?;
         }
         backoff.reset();
+
         while changes.recv().await.is_some() {
             self.repair().await?;
             tracing::info!("restored the hostPort rules after another program changed them");
@@ -158,6 +162,7 @@ async fn delete_udp_flows(forwards: &[Forward], is_stale: fn(&Forward, &Flow) ->
         if forwards.is_empty() {
             continue;
         }
+
         let is_selected = move |flow: &Flow| {
             let mut on_port =
                 forwards.iter().filter(|forward| forward.port.host_port == flow.destination.port());

@@ -37,9 +37,13 @@ impl Allocations {
         let first = to_number(gateway(subnet)).saturating_add(1);
         // IPv6 has no broadcast address.
         let last = to_number(subnet.broadcast()).saturating_sub(subnet.addr().is_ipv4().into());
-        let previous = read_first_line(&self.cursor_path(range))?.parse().ok().map(to_number);
-        let previous = previous.filter(|previous| (first..last).contains(previous));
-        let start = previous.map_or(first, |previous| previous + 1);
+
+        let previous = read_first_line(&self.cursor_path(range))?.parse().map(to_number);
+        let start = match previous {
+            Ok(previous) if (first..last).contains(&previous) => previous + 1,
+            _ => first,
+        };
+
         for number in (start..=last).chain(first..start) {
             let address = from_number(subnet, number);
             if !self.address_path(address).try_is_present()? {

@@ -60,6 +60,7 @@ impl Network {
             }
             None => self.attach_with_plugins(&config, attachment).await?,
         };
+
         addresses.stable_sort_by_key(IpAddr::is_ipv6);
         Ok(addresses)
     }
@@ -73,6 +74,7 @@ impl Network {
         let sandbox = attachment.id.to_owned();
         let directory = attachment.directory.to_owned();
         let netns = attachment.netns.to_owned();
+
         let mut setup = self.setup.clone().lock_owned().await;
         let creation = spawn_blocking(move || {
             let record = setup.allocate(&config, &sandbox, &directory, &directory)?;
@@ -80,6 +82,7 @@ impl Network {
         });
         let (record, port) = creation.await??;
         port.announce().await?;
+
         let forwards = Forward::all_of(&ports, &record.addresses);
         self.host_ports.add(attachment.id, &record.bridge, &forwards).await?;
         Ok(record)
@@ -186,6 +189,7 @@ impl Network {
         if current == *recorded {
             return Err(error);
         }
+
         tracing::warn!(%error, sandbox = attachment.id, "failed to undo a sandbox's CNI configuration; using the current one");
         let result = if current.cni_version == recorded.cni_version { result } else { None };
         Chain::new(&current, &self.bin_dirs, attachment)?.delete(result).await
@@ -198,6 +202,7 @@ impl Network {
     ) -> Result<(), Error> {
         let forwards = Forward::all_of(&HostPort::all_of(attachment.config)?, &record.addresses);
         self.host_ports.remove(attachment.id, &record.bridge, &forwards).await?;
+
         let sandbox = attachment.id.to_owned();
         let removal = spawn_blocking(move || {
             // An address is released only once no rule and no link uses it.
@@ -239,6 +244,7 @@ impl Setup {
     ) -> Result<BridgeRecord, Error> {
         let failed = Error::file(&config.allocations);
         let allocations = Allocations::lock(&config.allocations).map_err(failed)?;
+
         let mut addresses = Vec::new();
         for (range, subnet) in config.subnets.iter().copied().enumerate() {
             let mut free = allocations.next_free(range, subnet).map_err(failed)?;
@@ -247,9 +253,10 @@ impl Setup {
                 self.has_reclaimed_orphans = true;
                 free = allocations.next_free(range, subnet).map_err(failed)?;
             }
-            addresses
-                .push(PodAddress { ip: free.ok_or(Error::Exhausted(subnet))?, prefix: subnet.prefix_len() });
+            let ip = free.ok_or(Error::Exhausted(subnet))?;
+            addresses.push(PodAddress { ip, prefix: subnet.prefix_len() });
         }
+
         let record = BridgeRecord {
             bridge: config.bridge.clone(),
             veth: bridge::veth_name(sandbox),
@@ -257,6 +264,7 @@ impl Setup {
             addresses,
         };
         Record::Bridge(record.clone()).write(record_dir)?;
+
         for (range, address) in record.addresses.iter().enumerate() {
             allocations.reserve(range, address.ip, sandbox).map_err(failed)?;
         }

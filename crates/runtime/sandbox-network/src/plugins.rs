@@ -41,18 +41,16 @@ impl<'a> Chain<'a> {
         bin_dirs: &'a [PathBuf],
         attachment: &Attachment<'a>,
     ) -> Result<Self, Error> {
-        let find_program = |plugin: &Value| {
-            let name = plugin.str_field("type");
-            let found =
-                bin_dirs.iter().map(|directory| directory.join(name)).find(|path| path.is_regular_file());
-            found.ok_or_else(|| Error::PluginMissing(name.to_owned(), bin_dirs.to_vec()))
-        };
         Ok(Self {
             config,
             bin_dirs,
-            programs: config.plugins.iter().map(find_program).collect::<Result<_, _>>()?,
+            programs: config
+                .plugins
+                .iter()
+                .map(|plugin| find_program(plugin, bin_dirs))
+                .collect::<Result<_, _>>()?,
             sandbox: attachment.id,
-            netns: Some(attachment.netns).filter(|path| is_namespace(path)),
+            netns: if is_namespace(attachment.netns) { Some(attachment.netns) } else { None },
             arguments: pod_arguments(attachment)?,
             capabilities: capability_values(attachment)?,
         })
@@ -76,8 +74,9 @@ impl<'a> Chain<'a> {
     /// Runs `DEL` in reverse order. Each plugin gets the final result of `ADD`.
     pub async fn delete(&self, result: Option<&Value>) -> Result<(), Error> {
         let was_added = result.is_some();
-        let result =
-            result.filter(|_| !VERSIONS_WITHOUT_RESULT_ON_DEL.contains(&self.config.cni_version.as_str()));
+        let omits_result = VERSIONS_WITHOUT_RESULT_ON_DEL.contains(&self.config.cni_version.as_str());
+        let result = if omits_result { None } else { result };
+
         for position in (0..self.programs.len()).rev() {
             match self.run("DEL", position, result).await {
                 Ok(_) => {}
@@ -107,6 +106,7 @@ impl<'a> Chain<'a> {
         let plugin = &self.config.plugins[position];
         let request = self.render_request(plugin, previous);
         let mut command = Command::new(&self.programs[position]).stdin(request).timeout(PLUGIN_TIMEOUT);
+
         let directories: Vec<&OsStr> = self.bin_dirs.iter().map(|directory| directory.as_os_str()).collect();
         for (name, value) in [
             ("CNI_PATH", directories.join(OsStr::new(":"))),
@@ -118,6 +118,7 @@ impl<'a> Chain<'a> {
         ] {
             command.env.insert(name.into(), value);
         }
+
         let output = LinuxRunner.output(&command).await?;
         if output.success() {
             return Ok(output.stdout);
@@ -133,6 +134,7 @@ impl<'a> Chain<'a> {
         if let Some(previous) = previous {
             request["prevResult"] = previous.clone();
         }
+
         let mut runtime_config = self.capabilities.clone();
         runtime_config.retain(|capability, _| plugin["capabilities"][capability] == true);
         if !runtime_config.is_empty() {
@@ -140,6 +142,12 @@ impl<'a> Chain<'a> {
         }
         request.to_string()
     }
+}
+
+fn find_program(plugin: &Value, bin_dirs: &[PathBuf]) -> Result<PathBuf, Error> {
+    let name = plugin.str_field("type");
+    let found = bin_dirs.iter().map(|directory| directory.join(name)).find(|path| path.is_regular_file());
+    found.ok_or_else(|| Error::PluginMissing(name.to_owned(), bin_dirs.to_vec()))
 }
 
 /// All namespaces are on one file system. A mount point that lost its mount is on another.
@@ -168,6 +176,7 @@ pub(crate) fn pod_addresses(result: &Value) -> Vec<IpAddr> {
             .as_u64()
             .is_none_or(|index| result["interfaces"][index as usize]["name"] == POD_INTERFACE)
     };
+
     let entries = result.array_field("ips").iter().filter(is_on_pod_interface);
     let before_0_3 = [result.str_at("/ip4/ip"), result.str_at("/ip6/ip")];
     let cidrs = entries.map(|entry| entry.str_field("address")).chain(before_0_3);

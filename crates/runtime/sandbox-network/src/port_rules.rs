@@ -30,18 +30,16 @@ impl HostPort {
     }
 
     fn parse(mapping: &PortMapping) -> Result<Self, Error> {
-        let invalid = |field, value: String, expected| Error::InvalidSandbox { field, value, expected };
-        let parse_port = |field, number: i32| {
-            let port = u16::try_from(number).ok().filter(|port| *port > 0);
-            port.ok_or_else(|| invalid(field, number.to_string(), "between 1 and 65535"))
-        };
         let host_ip: Option<IpAddr> = match mapping.host_ip.as_str() {
             "" => None,
-            text => Some(text.parse().map_err(|_| invalid("hostIP", text.to_owned(), "an IP address"))?),
+            text => {
+                Some(text.parse().map_err(|_| invalid_field("hostIP", text.to_owned(), "an IP address"))?)
+            }
         };
+
         Ok(Self {
             protocol: Protocol::try_from(mapping.protocol)
-                .map_err(|_| invalid("protocol", mapping.protocol.to_string(), "TCP, UDP or SCTP"))?,
+                .map_err(|_| invalid_field("protocol", mapping.protocol.to_string(), "TCP, UDP or SCTP"))?,
             host_ip: host_ip.map(|address| address.to_canonical()),
             host_port: parse_port("hostPort", mapping.host_port)?,
             container_port: parse_port("containerPort", mapping.container_port)?,
@@ -59,6 +57,17 @@ impl HostPort {
     pub fn specific_host_ip(&self) -> Option<IpAddr> {
         self.host_ip.filter(|address| !address.is_unspecified())
     }
+}
+
+fn parse_port(field: &'static str, number: i32) -> Result<u16, Error> {
+    match u16::try_from(number) {
+        Ok(port) if port > 0 => Ok(port),
+        _ => Err(invalid_field(field, number.to_string(), "between 1 and 65535")),
+    }
+}
+
+fn invalid_field(field: &'static str, value: String, expected: &'static str) -> Error {
+    Error::InvalidSandbox { field, value, expected }
 }
 
 /// A hostPort in one family.
@@ -91,11 +100,13 @@ impl Forward {
             None => format!("meta nfproto {}", family.select("ipv4", "ipv6")),
         };
         let matches = format!("{destination} {} dport {}", self.port.protocol_name(), self.port.host_port);
+
         // The pod's replies to localhost, to itself and to its neighbours would not be routed through the host.
         let mut sources = vec![format!("{}/{}", self.pod.ip, self.pod.prefix)];
         if family == IpFamily::V4 {
             sources.push("127.0.0.0/8".to_owned());
         }
+
         let mut rules = String::new();
         for source in sources {
             rules += &format!("{matches} {ip} saddr {source} meta mark set meta mark or {MASQUERADE_MARK}\n");
@@ -110,6 +121,7 @@ pub(crate) fn render_script(forwards: &[Forward]) -> String {
     if forwards.is_empty() {
         return delete;
     }
+
     let rules: String = forwards.iter().map(Forward::render_rules).collect();
     // `martians` makes `route_localnet` safe (CVE-2020-8558). It runs before NAT gives replies their loopback address.
     // NAT comes just after kube-proxy's, so that a Service wins. IPv6 cannot route from ::1, and clients should learn so at once.

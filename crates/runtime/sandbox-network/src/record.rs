@@ -55,6 +55,7 @@ impl Record {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+
         let envelope: Envelope<Value> = serde_json::from_slice(&bytes).map_err(Error::malformed(&path))?;
         if envelope.format != FORMAT {
             return Err(Error::UnknownFormat(path, envelope.format));
@@ -66,6 +67,7 @@ impl Record {
         let path = directory.join(FILE);
         let envelope = Envelope { format: FORMAT, attachment: self };
         let bytes = serde_json::to_vec(&envelope).map_err(Error::malformed(&path))?;
+
         let written = match self {
             // No sync: a power cut undoes everything but the allocation, which `ipam` reclaims without a record.
             Self::Bridge(_) => offload::fs::write(&path, bytes),

@@ -51,6 +51,7 @@ impl CommandSession {
             status: Some(STATUS_CHANNEL),
             resize: stdio.tty.then_some(4),
         };
+
         // Clients wait for an empty message on the first channel that they read.
         let first = ids.stdout.or(ids.stderr).unwrap_or(STATUS_CHANNEL);
         client.writer.send(Outgoing::Data(first, Bytes::new())).await;
@@ -64,11 +65,12 @@ impl CommandSession {
         Ok(session)
     }
 
-    /// Like upstream, this counts streams: a client of attach may be wrong about whether the container has a terminal, and
+    /// Like upstream's `waitForStreams`, this counts streams: a client of attach may be wrong about whether there is a terminal, and
     /// open `stderr` in place of `resize` or the reverse.
     async fn accept_streams(&mut self, stdio: Stdio) -> anyhow::Result<()> {
         let optional = [stdio.stdin, stdio.stdout, stdio.stderr, stdio.tty && self.version >= 3];
         let mut missing = 1 + optional.into_iter().filter(|is_expected| *is_expected).count();
+
         while missing > 0 {
             let event = self.client.events.recv().await.context("the client disconnected")?;
             let Event::Open(stream, headers) = event else {
@@ -79,6 +81,7 @@ impl CommandSession {
                 self.early_events.push(event);
                 continue;
             };
+
             let slot = match headers.stream_type.as_str() {
                 "stdin" if stdio.stdin => &mut self.ids.stdin,
                 "stdout" => &mut self.ids.stdout,
@@ -91,7 +94,10 @@ impl CommandSession {
             self.client.writer.send(Outgoing::Accept(stream)).await;
             missing -= 1;
         }
-        self.ids.resize = self.ids.resize.filter(|_| stdio.tty);
+
+        if !stdio.tty {
+            self.ids.resize = None;
+        }
         Ok(())
     }
 
@@ -100,6 +106,7 @@ impl CommandSession {
         let (input_sender, input) = mpsc::channel(QUEUE_LENGTH);
         let (output, output_receiver) = mpsc::channel(QUEUE_LENGTH);
         let mut relay = InputRelay { ids, process: input_sender, writer: &writer, partial_size: Vec::new() };
+
         let process = start(Streams { input, output });
         let mut finished = pin!(relay_output(process, output_receiver, &writer, ids));
         let outcome = tokio::select! {
@@ -111,6 +118,7 @@ impl CommandSession {
                 Err(error) => Err(error),
             },
         };
+
         // A client of version 1 stops reading when the output is closed, so the status comes first.
         if let Some(stream) = ids.status {
             writer.write(stream, render_status(version, outcome).into()).await;
@@ -141,16 +149,18 @@ async fn relay_output(
             }
         }
     };
-    tokio::join!(process.inspect(|_| exited.notify_one()), relay).0
+
+    let (exit_code, ()) = tokio::join!(process.inspect(|_| exited.notify_one()), relay);
+    exit_code
 }
 
 async fn write_output(writer: &Writer, ids: StreamIds, output: Output) {
-    match (output, ids) {
-        (Output::Stdout(bytes), StreamIds { stdout: Some(stream), .. })
-        | (Output::Stderr(bytes), StreamIds { stderr: Some(stream), .. }) => {
-            writer.write(stream, bytes).await
-        }
-        _ => {}
+    let (stream, bytes) = match output {
+        Output::Stdout(bytes) => (ids.stdout, bytes),
+        Output::Stderr(bytes) => (ids.stderr, bytes),
+    };
+    if let Some(stream) = stream {
+        writer.write(stream, bytes).await;
     }
 }
 
@@ -217,6 +227,7 @@ impl InputRelay<'_> {
             if !piece.ends_with(b"}") {
                 continue;
             }
+
             match serde_json::from_slice(&std::mem::take(&mut self.partial_size)) {
                 Ok(TerminalSize { width, height }) => self.send(Input::Resize { width, height }).await,
                 // Browsers send null for a hidden terminal, which must not end the shell.

@@ -46,6 +46,7 @@ pub(crate) fn negotiate(request: Parts, session: &Session) -> Result<Negotiated,
     if !is_websocket && !requested.eq_ignore_ascii_case(SPDY.as_bytes()) {
         return Err(ApiError::bad_request("unable to upgrade: missing upgrade headers in request"));
     }
+
     match session {
         Session::PortForward(forward) if is_websocket => {
             negotiate_websocket_forward(request, forward.port.len())
@@ -63,6 +64,7 @@ fn negotiate_spdy(headers: &HeaderMap, supported: &[&'static str]) -> Result<Neg
         return Err(ApiError::bad_request("unable to upgrade: X-Stream-Protocol-Version is required"));
     }
     let protocol = select_protocol(&offered, supported)?;
+
     let mut response_headers = upgrade_headers(SPDY);
     response_headers.insert(SPDY_PROTOCOL, HeaderValue::from_static(protocol));
     Ok(Negotiated { carrier: Carrier::Spdy, version: version_of(protocol), response_headers })
@@ -74,11 +76,13 @@ fn negotiate_websocket(request: &Parts, supported: &[&'static str]) -> Result<Ne
         offered.push("");
     }
     let protocol = select_protocol(&offered, supported)?;
+
     let mut response_headers = upgrade_headers(HeaderValue::from_static("websocket"));
     response_headers.insert(SEC_WEBSOCKET_ACCEPT, websocket::accept(&request.method, &request.headers)?);
     if !protocol.is_empty() {
         response_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
     }
+
     let carrier = Carrier::WebSocket { is_base64: protocol.contains("base64") };
     Ok(Negotiated { carrier, version: version_of(protocol), response_headers })
 }
@@ -91,6 +95,7 @@ fn negotiate_websocket_forward(request: Parts, port_count: usize) -> Result<Nego
         tunnel.rewrite_response(&mut negotiated.response_headers)?;
         return Ok(Negotiated { carrier: Carrier::Tunnel(tunnel), ..negotiated });
     }
+
     let negotiated = negotiate_websocket(&request, WEBSOCKET_PORT_FORWARD)?;
     // A port takes two channels, whose numbers must fit a byte, or an ASCII character from `0`.
     let max_ports =
@@ -106,7 +111,9 @@ fn select_protocol(offered: &[&str], supported: &[&'static str]) -> Result<&'sta
     let common = offered.iter().find_map(|offer| supported.iter().copied().find(|known| known == offer));
     common.ok_or_else(|| {
         let message = format!(
-            "unable to negotiate protocol: client supports {offered:?}, server accepts {supported:?}"
+            "unable to negotiate protocol: client supports [{}], server accepts [{}]",
+            offered.join(" "),
+            supported.join(" ")
         );
         ApiError::bad_request(message).with_code(403)
     })

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use small_code::SpawnBoxedInSet;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -73,6 +73,7 @@ impl ForwardSession {
             for stream in [data_stream, error_stream] {
                 self.client.writer.write(stream, Bytes::copy_from_slice(&port.to_le_bytes())).await;
             }
+
             let connection = self.prepare_connection(data_stream, port);
             self.connections.spawn_isolated(connection.run(error_stream));
         }
@@ -102,6 +103,7 @@ impl ForwardSession {
                 }
             }
         }
+
         // The pod still gets what the client sent before it left. The caller limits this.
         self.data_streams.clear();
         while self.connections.join_next().await.transpose()?.is_some() {}
@@ -144,10 +146,12 @@ impl ForwardSession {
     }
 
     async fn open_stream(&mut self, stream: u32, headers: StreamHeaders) -> anyhow::Result<()> {
-        let port = headers.port.parse::<u16>().ok().filter(|port| *port > 0);
-        let port = port.context("the port must be between 1 and 65535")?;
+        let Ok(port @ 1..) = headers.port.parse::<u16>() else {
+            bail!("the port must be between 1 and 65535");
+        };
         let is_data = headers.stream_type == "data";
         ensure!(is_data || headers.stream_type == "error", "the stream type must be data or error");
+
         let mut request_id = headers.request_id;
         if request_id.is_empty() {
             // Old clients send none, and open the data stream right after the error stream.
@@ -160,13 +164,15 @@ impl ForwardSession {
             let open = self.connections.len() + self.unpaired.len();
             ensure!(open < MAX_CONNECTIONS, "the session already has {MAX_CONNECTIONS} connections");
         }
+
         self.client.writer.send(Outgoing::Accept(stream)).await;
-        let connection = is_data.then(|| self.prepare_connection(stream, port));
+        let connection = if is_data { Some(self.prepare_connection(stream, port)) } else { None };
         let Some(other) = self.unpaired.remove(&request_id) else {
             let expires = Instant::now() + STREAM_CREATION_TIMEOUT;
             self.unpaired.insert(request_id, Unpaired { stream, connection, expires });
             return Ok(());
         };
+
         let error_stream = if is_data { other.stream } else { stream };
         let connection = connection.or(other.connection).context("the request has no data stream")?;
         self.connections.spawn_isolated(connection.run(error_stream));
@@ -179,6 +185,7 @@ impl ForwardSession {
                 self.unpaired.insert(request_id, unpaired);
                 continue;
             }
+
             if unpaired.connection.is_none() {
                 self.client.writer.write(unpaired.stream, "timed out waiting for streams".into()).await;
             }
@@ -191,6 +198,7 @@ impl ForwardSession {
         let (sender, upload) = mpsc::channel(QUEUE_LENGTH);
         let reset = CancellationToken::new();
         self.data_streams.insert(data_stream, DataStream { upload: Some(sender), reset: reset.clone() });
+
         Connection {
             backend: self.backend.clone(),
             sandbox: self.sandbox.clone(),
@@ -222,6 +230,7 @@ impl Connection {
             let message = format!("error forwarding port {} to pod {}: {error:#}", self.port, self.sandbox);
             self.writer.write(error_stream, message.into()).await;
         }
+
         self.writer.send(Outgoing::Close(self.data_stream)).await;
         self.writer.send(Outgoing::Close(error_stream)).await;
         self.data_stream
@@ -240,6 +249,7 @@ impl Connection {
             uploaded.cancel();
             self.reset.cancelled().await;
         };
+
         tokio::select! {
             () = upload_until_reset => Ok(()),
             copied = copy_to_client(from_pod, &self.writer, self.data_stream, &uploaded) => Ok(copied?),
@@ -271,6 +281,7 @@ async fn copy_to_client(
             length = from_pod.read_buf(&mut buffer) => length?,
             () = abandoned => 0,
         };
+
         if length == 0 {
             return Ok(());
         }

@@ -98,6 +98,7 @@ async fn serve_connection(
     let accepted = timeout(HANDSHAKE_TIMEOUT, serve_request(socket, tokens)).await??;
     let Some(Accepted { session, negotiated, upgrade }) = accepted else { return Ok(()) };
     let stream: Stream = Box::new(TokioIo::new(upgrade.await?));
+
     let (client, queues) = connection::create_queues();
     let is_websocket = matches!(negotiated.carrier, Carrier::WebSocket { .. });
     let idle = IdleTimer::default();
@@ -108,6 +109,7 @@ async fn serve_connection(
             () = idle.expired() => anyhow::bail!("the connection was idle for too long"),
         }
     });
+
     tokio::select! {
         // The last output is still to be sent.
         outcome = &mut running => outcome.and(carrying.await),
@@ -140,9 +142,11 @@ fn accept_request(mut request: Request<Incoming>, tokens: &Tokens) -> Result<Acc
     if !matches!(*request.method(), Method::GET | Method::POST) {
         return Err(ApiError::method_not_allowed());
     }
+
     let session = tokens.redeem(request.uri().path()).ok_or_else(ApiError::no_such_path)?;
     let upgrade = hyper::upgrade::on(&mut request);
-    let negotiated = handshake::negotiate(request.into_parts().0, &session)?;
+    let (parts, _) = request.into_parts();
+    let negotiated = handshake::negotiate(parts, &session)?;
     Ok(Accepted { session, negotiated, upgrade })
 }
 
@@ -172,7 +176,9 @@ async fn carry_streams(
         Carrier::Spdy => spdy::carry(stream, queues, idle).await,
         Carrier::Tunnel(tunnel) => {
             let (outer, inner) = tokio::io::duplex(CHUNK_BYTES);
-            tokio::join!(spdy::carry(Box::new(inner), queues, idle), tunnel.relay(stream, Box::new(outer))).0
+            let carrying = spdy::carry(Box::new(inner), queues, idle);
+            let (carried, _) = tokio::join!(carrying, tunnel.relay(stream, Box::new(outer)));
+            carried
         }
         Carrier::WebSocket { is_base64 } => {
             websocket::carry(stream, is_base64, queues, idle).await;
@@ -206,6 +212,7 @@ async fn run_session(
             return forwarding.run_over_spdy().await;
         }
     };
+
     let command = if is_websocket {
         CommandSession::over_websocket(client, stdio, version).await
     } else {

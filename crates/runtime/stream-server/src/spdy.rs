@@ -29,6 +29,7 @@ pub(crate) async fn carry(stream: Stream, queues: Queues, idle: &IdleTimer) -> R
         read = &mut reading => return read,
         written = write_frames(to, queues.outbox, pinged, idle) => written,
     };
+
     // If the socket were closed now, the client's next ping would reset the connection and discard unread output.
     let linger = if written.is_ok() { DRAIN_TIMEOUT } else { DISCONNECT_GRACE };
     let read = timeout(linger, reading).await;
@@ -45,6 +46,7 @@ async fn read_frames(
     let mut frames = FramedRead::new(from, Frames::of_client());
     let mut decoder = HeaderDecoder::default();
     let mut newest_stream = 0;
+
     while let Some(frame) = frames.next().await.transpose()? {
         idle.reset();
         match frame {
@@ -99,6 +101,7 @@ async fn write_frames(
                 None => return to.shutdown().await,
             },
         }
+
         to.write_all_buf(&mut unsent).await?;
         to.flush().await?;
         idle.reset();

@@ -103,12 +103,14 @@ impl Tokens {
     /// Returns the path.
     pub fn issue(&self, session: Session) -> Result<String, Error> {
         session.validate()?;
+
         let now = Instant::now();
         let mut pending = self.pending.lock();
         pending.retain(|_, entry| entry.expires > now);
         if pending.len() >= MAX_PENDING {
             return Err(Error::TooManyPending);
         }
+
         let mut token = [0; 18];
         self.entropy.fill(&mut token);
         let path = format!("/{}/{}", session.endpoint(), URL_SAFE_NO_PAD.encode(token));

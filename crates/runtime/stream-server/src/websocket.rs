@@ -39,12 +39,14 @@ impl ChannelDecoder {
             }
             self.channel = part.get_u8().wrapping_sub(if self.is_base64 { b'0' } else { 0 });
         }
+
         let mut bytes = part.freeze();
         if self.is_base64 {
             self.undecoded.extend(bytes.iter().filter(|byte| !b"\r\n".contains(byte)));
             let whole = self.undecoded.len() / 4 * 4;
             bytes = STANDARD.decode(self.undecoded.drain(..whole)).map_err(|_| INVALID_BASE64)?.into();
         }
+
         match *bytes {
             [] => Ok(None),
             _ if self.channel != CLOSE_CHANNEL => Ok(Some(Event::Data(self.channel.into(), bytes))),
@@ -69,6 +71,7 @@ pub(crate) async fn carry(stream: Stream, is_base64: bool, queues: Queues, idle:
         }
         written.map_err(FrameError::Io)
     };
+
     let ended = exchange.await;
     websocket::close(from, to, ended).await;
 }

@@ -52,11 +52,11 @@ impl Auditor {
     pub fn start(config: &AuditConfig, clock: Clock) -> Result<Arc<Auditor>> {
         let mut backends = Vec::new();
         if let Some(LogConfig { queue, log }) = &config.log {
-            let sink = LogSink::open(log.clone(), clock.clone());
-            let sink =
-                sink.with_context(|| format!("--audit-log-path: cannot open {}", log.path.display()))?;
+            let sink = LogSink::open(log.clone(), clock.clone())
+                .with_context(|| format!("--audit-log-path: cannot open {}", log.path.display()))?;
             backends.push(Backend::start("log", *queue, Box::new(sink)));
         }
+
         if let Some(WebhookConfig { queue, webhook, initial_backoff }) = config.webhook.clone() {
             let sink = WebhookSink {
                 webhook,
@@ -66,6 +66,7 @@ impl Auditor {
             };
             backends.push(Backend::start("webhook", queue, Box::new(sink)));
         }
+
         // A series is served only once it has been used.
         EVENTS.with([]).add(0);
         REJECTED.with([]).add(0);

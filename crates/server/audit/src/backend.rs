@@ -84,6 +84,7 @@ impl Backend {
         let usage = watch::Sender::new(Usage::default());
         let losses = LossReporter::new(name);
         let shared = Arc::new(Shared { name, settings, usage, losses, closing: CancellationToken::new() });
+
         let (queue, events) = mpsc::unbounded_channel();
         let mut task = JoinSet::new();
         task.spawn_boxed(deliver_batches(shared.clone(), events, sink));
@@ -121,23 +122,40 @@ impl Backend {
             losses.report("buffered", 1, &"the buffer is full");
             return receipt;
         }
+
         let has_capacity = used.bytes < SOFT_LIMIT_BYTES || (has_waited && settings.mode != Mode::Batch);
-        let fits = |line: &String| line.len() <= settings.max_event_bytes;
-        let whole = has_capacity.then(|| event.encode(settings.format)).filter(fits);
-        let Some(mut line) = whole.or_else(|| Some(event.encode_truncated(settings.format)).filter(fits))
-        else {
+        let Some(mut line) = encode_within_limit(event, settings, has_capacity) else {
             losses.report("truncate", 1, &"event is too large even after truncating");
             return receipt;
         };
+
         line.shrink_to_fit();
         usage.send_modify(|usage| {
-            *usage = Usage { events: usage.events + 1, bytes: usage.bytes + line.len() }
+            usage.events += 1;
+            usage.bytes += line.len();
         });
         if self.queue.send(QueuedEvent { line, delivered }).is_err() {
             losses.report("buffered", 1, &"the backend has stopped");
         }
         receipt
     }
+}
+
+/// Like upstream's `truncate` backend, leaves out the objects of an event that is too large. `None` if it still is.
+fn encode_within_limit(
+    event: &mut Event,
+    settings: &QueueSettings,
+    may_keep_objects: bool,
+) -> Option<String> {
+    if may_keep_objects {
+        let whole = event.encode(settings.format);
+        if whole.len() <= settings.max_event_bytes {
+            return Some(whole);
+        }
+    }
+
+    let truncated = event.encode_truncated(settings.format);
+    if truncated.len() <= settings.max_event_bytes { Some(truncated) } else { None }
 }
 
 async fn deliver_batches(
@@ -151,6 +169,7 @@ async fn deliver_batches(
         if let Some(bucket) = &mut bucket {
             shared.closing.run_until_cancelled(sleep(bucket.take())).await;
         }
+
         let (lines, receipts): (Vec<String>, Vec<_>) =
             batch.into_iter().map(|event| (event.line, event.delivered)).unzip();
         let bytes: usize = lines.iter().map(String::len).sum();
@@ -182,6 +201,7 @@ impl Batcher<'_> {
             Some(event) => event,
             None => self.queue.recv().await?,
         };
+
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut deadline = pin!(sleep(settings.max_wait));
@@ -191,6 +211,7 @@ impl Batcher<'_> {
                 self.next = Some(event);
                 return Some(batch);
             }
+
             usage.send_modify(|usage| usage.events -= 1);
             batch.push(event);
             if batch.len() >= settings.max_batch_events
@@ -198,6 +219,7 @@ impl Batcher<'_> {
             {
                 return Some(batch);
             }
+
             event = tokio::select! {
                 biased;
                 Some(event) = self.queue.recv() => event,

@@ -105,24 +105,27 @@ impl Event {
         if self.request_object.is_none() && self.response_object.is_none() {
             return self.encode(format);
         }
-        let objects = (self.request_object.take(), self.response_object.take());
+
+        let request_object = self.request_object.take();
+        let response_object = self.response_object.take();
         let was_truncated = self.annotations.insert(TRUNCATED.to_owned(), "true".to_owned()).is_some();
         let line = self.encode(format);
+
         // Another backend may take the whole event.
-        (self.request_object, self.response_object) = objects;
+        self.request_object = request_object;
+        self.response_object = response_object;
         if !was_truncated {
             self.annotations.remove(TRUNCATED);
         }
         line
     }
 
+    /// The format of upstream's `EventString`.
     fn encode_legacy(&self) -> String {
-        let quote_or = |text: &str, absent: &str| go_quote(if text.is_empty() { absent } else { text });
-        let groups =
-            |user: &User| user.groups.iter().map(|group| go_quote(group)).collect::<Vec<_>>().join(",");
         let nobody = User::default();
         let impersonated = self.impersonated_user.as_ref().unwrap_or(&nobody);
         let code = self.response_status["code"].as_u64().map(|code| code.to_string());
+
         format!(
             "{} AUDIT: id={} stage=\"{:?}\" ip={} method={} user={} groups={} as={} asgroups={} user-agent={} \
              namespace={} uri={} response={}",
@@ -132,9 +135,9 @@ impl Event {
             quote_or(self.source_ips.first().map_or("", String::as_str), "<unknown>"),
             go_quote(&self.verb),
             quote_or(&self.user.username, "<none>"),
-            quote_or(&groups(&self.user), "<none>"),
+            quote_or(&quoted_groups(&self.user), "<none>"),
             quote_or(&impersonated.username, "<self>"),
-            quote_or(&groups(impersonated), "<lookup>"),
+            quote_or(&quoted_groups(impersonated), "<lookup>"),
             go_quote(&self.user_agent),
             quote_or(self.object_ref.as_ref().map_or("", |object| object.namespace.as_str()), "<none>"),
             go_quote(&self.request_uri),
@@ -143,11 +146,20 @@ impl Event {
     }
 }
 
+fn quote_or(text: &str, placeholder: &str) -> String {
+    go_quote(if text.is_empty() { placeholder } else { text })
+}
+
+fn quoted_groups(user: &User) -> String {
+    user.groups.iter().map(|group| go_quote(group)).collect::<Vec<_>>().join(",")
+}
+
 /// Escapes the characters that quoted strings may still hold but that drive a terminal or break a line.
 fn escape_controls(line: String) -> String {
     if line.is_ascii() && !line.as_bytes().contains(&0x7f) {
         return line;
     }
+
     let mut escaped = String::with_capacity(line.len());
     for character in line.chars() {
         match character {

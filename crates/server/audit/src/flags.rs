@@ -134,35 +134,39 @@ struct AuditWebhookFlags {
 impl AuditFlags {
     /// Validates the flags and reads their files. `None` if nothing is audited. It writes nothing.
     pub fn config(&self) -> Result<Option<AuditConfig>> {
-        let policy = self.audit_policy_file.as_deref().map(|path| {
-            read_policy(path).with_context(|| format!("--audit-policy-file: {}", path.display()))
-        });
-        let policy = policy.transpose()?;
+        let policy = match &self.audit_policy_file {
+            Some(path) => {
+                Some(read_policy(path).with_context(|| format!("--audit-policy-file: {}", path.display()))?)
+            }
+            None => None,
+        };
         let log = self.log.settings()?;
         let webhook = self.webhook.settings()?;
-        let modes =
-            [log.as_ref().map(|log| log.queue.mode), webhook.as_ref().map(|webhook| webhook.queue.mode)];
+
         let has_backend = log.is_some() || webhook.is_some();
-        match (policy, has_backend) {
-            (Some(policy), true) => {
-                if modes.contains(&Some(Mode::BlockingStrict))
-                    && policy.omit_stages.contains(&Stage::RequestReceived)
-                {
-                    tracing::warn!(
-                        "the audit mode blocking-strict rejects no request: the policy omits the stage RequestReceived"
-                    );
-                }
-                return Ok(Some(AuditConfig { policy: Arc::new(policy), log, webhook }));
+        let Some(policy) = policy else {
+            if has_backend {
+                tracing::warn!(
+                    "nothing is audited: --audit-log-path and --audit-webhook-config-file have no effect without --audit-policy-file"
+                );
             }
-            (Some(_), false) => tracing::warn!(
+            return Ok(None);
+        };
+        if !has_backend {
+            tracing::warn!(
                 "nothing is audited: --audit-policy-file has no effect without --audit-log-path or --audit-webhook-config-file"
-            ),
-            (None, true) => tracing::warn!(
-                "nothing is audited: --audit-log-path and --audit-webhook-config-file have no effect without --audit-policy-file"
-            ),
-            (None, false) => {}
+            );
+            return Ok(None);
         }
-        Ok(None)
+
+        let is_strict = log.as_ref().is_some_and(|log| log.queue.mode == Mode::BlockingStrict)
+            || webhook.as_ref().is_some_and(|webhook| webhook.queue.mode == Mode::BlockingStrict);
+        if is_strict && policy.omit_stages.contains(&Stage::RequestReceived) {
+            tracing::warn!(
+                "the audit mode blocking-strict rejects no request: the policy omits the stage RequestReceived"
+            );
+        }
+        Ok(Some(AuditConfig { policy: Arc::new(policy), log, webhook }))
     }
 }
 
@@ -187,6 +191,7 @@ impl AuditLogFlags {
             }
             return Ok(None);
         };
+
         let log = LogSettings {
             path,
             max_bytes: u64::from(self.audit_log_maxsize) << 20,
@@ -194,6 +199,7 @@ impl AuditLogFlags {
             max_age_days: self.audit_log_maxage,
             compress: self.audit_log_compress,
         };
+
         let queue = QueueFlags {
             mode: self.audit_log_mode,
             buffer_size: self.audit_log_batch_buffer_size,
@@ -209,6 +215,7 @@ impl AuditLogFlags {
             }),
         };
         let mut queue = queue.settings("--audit-log", self.audit_log_format)?;
+
         if (1..MAX_BATCH_BYTES as u64).contains(&log.max_bytes) {
             // A batch goes into one file, with a newline for each event.
             queue.max_batch_bytes = queue.max_batch_bytes.min(log.max_bytes as usize / 2);
@@ -227,6 +234,7 @@ impl AuditWebhookFlags {
             }
             return Ok(None);
         };
+
         let queue = QueueFlags {
             mode: self.audit_webhook_mode,
             buffer_size: self.audit_webhook_batch_buffer_size,
@@ -242,6 +250,7 @@ impl AuditWebhookFlags {
             }),
         };
         let queue = queue.settings("--audit-webhook", Format::Json)?;
+
         let webhook = Webhook::from_kubeconfig(path).context("--audit-webhook-config-file")?;
         Ok(Some(WebhookConfig {
             queue,
@@ -276,6 +285,7 @@ impl QueueFlags {
             max_batch_bytes >= max_event_bytes,
             "{prefix}-truncate-max-batch-size must not be less than {prefix}-truncate-max-event-size"
         );
+
         let blocking = QueueSettings {
             mode: self.mode,
             format,
@@ -289,12 +299,14 @@ impl QueueFlags {
         if self.mode != Mode::Batch {
             return Ok(blocking);
         }
+
         ensure!(self.buffer_size > 0, "{prefix}-batch-buffer-size must be a positive number");
         ensure!(self.max_size > 0, "{prefix}-batch-max-size must be a positive number");
         if let Some(Throttle { qps, burst }) = self.throttle {
             ensure!(qps > 0.0 && qps.is_finite(), "{prefix}-batch-throttle-qps must be a positive number");
             ensure!(burst > 0, "{prefix}-batch-throttle-burst must be a positive number");
         }
+
         Ok(QueueSettings {
             buffer_size: self.buffer_size as usize,
             max_batch_events: self.max_size as usize,

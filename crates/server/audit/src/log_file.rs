@@ -37,7 +37,8 @@ pub(crate) struct LogFile {
 impl LogFile {
     /// Opens the log for appending. A new file and new directories are accessible to their owner only.
     pub(crate) fn open(settings: LogSettings) -> io::Result<LogFile> {
-        let file = (settings.path != Path::new("-")).then(|| open_for_append(&settings.path)).transpose()?;
+        let file =
+            if settings.path == Path::new("-") { None } else { Some(open_for_append(&settings.path)?) };
         Ok(LogFile { settings, file, is_rotation_failing: false })
     }
 
@@ -45,19 +46,25 @@ impl LogFile {
     pub(crate) fn append(&mut self, lines: &[u8], now: Timestamp) -> io::Result<bool> {
         let Some(file) = &mut self.file else {
             let mut stdout = io::stdout().lock();
-            return stdout.write_all(lines).and_then(|()| stdout.flush()).map(|()| false);
+            stdout.write_all(lines)?;
+            stdout.flush()?;
+            return Ok(false);
         };
+
         let settings = &self.settings;
         let open_file = file.metadata()?;
         // A link such as `/dev/stdout` may lead to a regular file, but must not be renamed.
         let is_system = settings.path.starts_with("/dev") || settings.path.starts_with("/proc");
         if !open_file.is_file() || (is_system && settings.path.is_link()) {
-            return file.write_all(lines).map(|()| false);
+            file.write_all(lines)?;
+            return Ok(false);
         }
+
         // Another program, such as logrotate, may have moved or deleted it.
         if !fs::metadata(&settings.path).is_ok_and(|found| found.ino() == open_file.ino()) {
             *file = open_for_append(&settings.path)?;
         }
+
         let mut length = file.metadata()?.len();
         let mut rotated = false;
         if settings.max_bytes > 0 && length > 0 && length + lines.len() as u64 > settings.max_bytes {
@@ -74,6 +81,7 @@ impl LogFile {
             }
             self.is_rotation_failing = !rotated;
         }
+
         if let Err(error) = file.write_all(lines) {
             // A part of a line would spoil the next event too.
             file.set_len(length)?;
@@ -86,6 +94,7 @@ impl LogFile {
 fn open_for_append(path: &Path) -> io::Result<File> {
     fs::create_dir_all_with_mode(path.parent().unwrap_or(Path::new("")), 0o700)?;
     let mut file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
+
     let found = file.metadata()?;
     let mut last = [b'\n'];
     if found.is_file() && found.len() > 0 {
@@ -121,19 +130,16 @@ impl LogSettings {
     /// The rotated files with their times, the newest first.
     fn backups(&self) -> io::Result<Vec<(Timestamp, PathBuf)>> {
         let (prefix, suffix) = self.affixes();
-        let time_of = |name: &str| {
-            let stamp =
-                name.strip_suffix(".gz").unwrap_or(name).strip_prefix(&prefix)?.strip_suffix(&suffix)?;
-            let (date, time) =
-                stamp.split_once('T').filter(|_| stamp.len() == "2025-01-31T23-59-59.000".len())?;
-            let time: DateTime = format!("{date}T{}", time.replace('-', ":")).parse().ok()?;
-            Offset::UTC.to_timestamp(time).ok()
-        };
         let mut backups = Vec::new();
         for entry in fs::read_dir(self.path.with_file_name("."))? {
             let entry = entry?;
-            backups.extend(entry.file_name().to_str().and_then(time_of).map(|time| (time, entry.path())));
+            if let Some(name) = entry.file_name().to_str()
+                && let Some(time) = parse_backup_time(name, &prefix, &suffix)
+            {
+                backups.push((time, entry.path()));
+            }
         }
+
         backups.stable_sort_by(|a, b| b.cmp(a));
         Ok(backups)
     }
@@ -143,6 +149,7 @@ impl LogSettings {
         if self.path == Path::new("-") {
             return Ok(());
         }
+
         let mut kept = Vec::new();
         let mut previous = None;
         let mut count = 0;
@@ -152,6 +159,7 @@ impl LogSettings {
                 count += 1;
             }
             previous = Some(time);
+
             let age = now.as_second() - time.as_second();
             let is_old = self.max_age_days > 0 && age > i64::from(self.max_age_days) * 24 * 3600;
             if is_old || (self.max_backups > 0 && count > self.max_backups) {
@@ -160,25 +168,45 @@ impl LogSettings {
                 kept.push(path);
             }
         }
-        kept.retain(|path| self.compress && path.extension().is_none_or(|extension| extension != "gz"));
-        kept.iter().try_for_each(|path| compress(path))
+
+        for path in kept {
+            if self.compress && path.extension().is_none_or(|extension| extension != "gz") {
+                compress(&path)?;
+            }
+        }
+        Ok(())
     }
+}
+
+/// `None` if the name is not that of a rotated file.
+fn parse_backup_time(name: &str, prefix: &str, suffix: &str) -> Option<Timestamp> {
+    let uncompressed = name.strip_suffix(".gz").unwrap_or(name);
+    let stamp = uncompressed.strip_prefix(prefix)?.strip_suffix(suffix)?;
+    if stamp.len() != "2025-01-31T23-59-59.000".len() {
+        return None;
+    }
+
+    let (date, time) = stamp.split_once('T')?;
+    let civil: DateTime = format!("{date}T{}", time.replace('-', ":")).parse().ok()?;
+    Offset::UTC.to_timestamp(civil).ok()
 }
 
 /// Replaces a file with its compressed copy, once that is complete.
 fn compress(path: &Path) -> io::Result<()> {
     let partial = path.with_added_extension("partial");
-    let write = || {
-        let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(&partial)?;
-        let mut encoder = GzEncoder::new(file, Compression::fast());
-        io::copy(&mut File::open(path)?, &mut encoder)?;
-        encoder.finish()?.sync_all()
-    };
-    if let Err(error) = write() {
+    if let Err(error) = write_compressed(path, &partial) {
         return fs::remove_file(&partial).and(Err(error));
     }
+
     fs::rename(&partial, path.with_added_extension("gz"))?;
     fs::remove_file(path)
+}
+
+fn write_compressed(source: &Path, destination: &Path) -> io::Result<()> {
+    let file = File::options().create(true).write(true).truncate(true).mode(0o600).open(destination)?;
+    let mut encoder = GzEncoder::new(file, Compression::fast());
+    io::copy(&mut File::open(source)?, &mut encoder)?;
+    encoder.finish()?.sync_all()
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ impl LossReporter {
     /// Reports that upstream's `plugin` would have lost `events`.
     pub(crate) fn report(&self, plugin: &str, events: usize, error: &dyn Display) {
         ERRORS.with([plugin]).add(events as u64);
+
         let mut last_logged = self.last_logged.lock();
         if last_logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *last_logged = Some(Instant::now());

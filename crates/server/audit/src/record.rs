@@ -77,17 +77,10 @@ impl Record {
         state.is_unauthenticated = user.is_none();
         state.is_long_running = request.verb == "watch"
             || matches!(request.subresource, "attach" | "exec" | "log" | "portforward" | "proxy");
+
         state.event.user = user.unwrap_or_default();
         request.verb.clone_into(&mut state.event.verb);
-        state.event.object_ref = (!request.resource.is_empty()).then(|| ObjectReference {
-            resource: request.resource.to_owned(),
-            namespace: request.namespace.to_owned(),
-            name: request.name.to_owned(),
-            api_group: request.api_group.to_owned(),
-            api_version: request.api_version.to_owned(),
-            subresource: request.subresource.to_owned(),
-            ..ObjectReference::default()
-        });
+        state.event.object_ref = object_reference(request);
         self.select(&mut state, request);
     }
 
@@ -136,7 +129,7 @@ impl Record {
             serde_json::json!({"impersonationConstraint": verb});
     }
 
-    /// Adds an annotation. As upstream, the first value of a key stays.
+    /// Adds an annotation. As in upstream's `addAuditAnnotationLocked`, the first value of a key stays.
     pub fn annotate(&self, key: &str, value: String) {
         let mut state = self.state.lock();
         let bytes = key.len() + value.len();
@@ -146,6 +139,7 @@ impl Record {
         if bytes > MAX_ANNOTATION_BYTES || state.annotation_bytes + bytes > MAX_TOTAL_ANNOTATION_BYTES {
             return state.mark_truncated();
         }
+
         state.annotation_bytes += bytes;
         state.event.annotations.insert(key.to_owned(), value);
     }
@@ -163,6 +157,7 @@ impl Record {
         else {
             return;
         };
+
         for (field, key) in
             [(namespace, "namespace"), (name, "name"), (uid, "uid"), (resource_version, "resourceVersion")]
         {
@@ -187,19 +182,23 @@ impl Record {
         let head = head.to_string();
         let mut list = format!("{},\"{field}\":[", head.strip_suffix('}').unwrap_or(&head));
         for (index, item) in items.enumerate() {
-            list.push_str(if index == 0 { "" } else { "," });
+            if index > 0 {
+                list.push(',');
+            }
             list.push_str(&self.encode(item));
             if list.len() > MAX_OBJECT_BYTES {
                 return self.mark_truncated();
             }
         }
         list.push_str("]}");
+
         let held = &self.auditor.list_bytes;
         let bytes = list.len();
         if held.fetch_add(bytes, Ordering::Relaxed) + bytes > MAX_HELD_LIST_BYTES {
             held.fetch_sub(bytes, Ordering::Relaxed);
             return self.mark_truncated();
         }
+
         let list = self.within_size_limit(list);
         let mut state = self.state.lock();
         state.list_bytes += bytes;
@@ -219,11 +218,14 @@ impl Record {
     }
 
     fn within_size_limit(&self, json: String) -> Option<Box<RawValue>> {
-        let checked = (json.len() <= MAX_OBJECT_BYTES).then(|| RawValue::from_string(json).ok()).flatten();
-        if checked.is_none() {
-            self.mark_truncated();
+        if json.len() <= MAX_OBJECT_BYTES
+            && let Ok(raw) = RawValue::from_string(json)
+        {
+            return Some(raw);
         }
-        checked
+
+        self.mark_truncated();
+        None
     }
 
     /// Records a `Status` that is the response.
@@ -237,6 +239,7 @@ impl Record {
                 value => bounded[key] = value.clone(),
             }
         }
+
         self.state.lock().event.response_status = bounded;
         if self.wants(Level::RequestResponse) {
             self.set_response_object(status.clone());
@@ -279,11 +282,15 @@ impl Record {
                 backend.wait_for_capacity().await;
             }
         }
+
         let receipts = self.emit(&mut self.state.lock(), stage, true);
         let mut is_stored = true;
         for (backend, receipt) in backends.iter().zip(receipts) {
-            if backend.mode() != Mode::Batch && receipt.await.is_err() {
-                is_stored &= backend.mode() != Mode::BlockingStrict;
+            if backend.mode() == Mode::Batch {
+                continue;
+            }
+            if receipt.await.is_err() && backend.mode() == Mode::BlockingStrict {
+                is_stored = false;
             }
         }
         is_stored
@@ -302,7 +309,8 @@ impl Record {
             EVENTS.with([]).inc();
             receipts.extend(self.auditor.backends.iter().map(|backend| backend.push(event, has_waited)));
         }
-        // As upstream, `ResponseStarted` is the only event of a request that fails authentication.
+
+        // As in upstream's `WithFailedAuthenticationAudit`, a request that fails authentication has only `ResponseStarted`.
         if matches!(stage, Stage::ResponseComplete | Stage::Panic) || state.is_unauthenticated {
             state.is_finished = true;
             state.event.request_object = None;
@@ -326,6 +334,7 @@ impl Drop for Record {
                     json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200})
                 };
             }
+
             let stage = state.final_stage();
             self.emit(&mut state, stage, false);
         }
@@ -347,6 +356,23 @@ impl State {
     }
 }
 
+/// `None` for a non-resource URL.
+fn object_reference(request: &Attributes<'_>) -> Option<ObjectReference> {
+    if request.resource.is_empty() {
+        return None;
+    }
+
+    Some(ObjectReference {
+        resource: request.resource.to_owned(),
+        namespace: request.namespace.to_owned(),
+        name: request.name.to_owned(),
+        api_group: request.api_group.to_owned(),
+        api_version: request.api_version.to_owned(),
+        subresource: request.subresource.to_owned(),
+        ..ObjectReference::default()
+    })
+}
+
 fn truncate_text(text: &str, max_bytes: usize) -> String {
     if text.len() > max_bytes {
         format!("{}...TRUNCATED", &text[..text.floor_char_boundary(max_bytes)])
@@ -355,13 +381,17 @@ fn truncate_text(text: &str, max_bytes: usize) -> String {
     }
 }
 
-/// The addresses that proxies report, which a client can forge, and last that of the connection.
+/// As upstream's `SourceIPs`: the addresses that proxies report, which a client can forge, and last that of the connection.
 fn source_ips(headers: &HeaderMap, peer: IpAddr) -> Vec<String> {
     let header = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let forwarded = header("x-forwarded-for").split(',').filter_map(|address| address.trim().parse().ok());
     let mut addresses: Vec<IpAddr> = forwarded.take(MAX_FORWARDED_ADDRESSES).collect();
-    let real = header("x-real-ip").parse::<IpAddr>().ok().filter(|real| !addresses.contains(real));
-    addresses.extend(real);
+
+    if let Ok(real) = header("x-real-ip").parse()
+        && !addresses.contains(&real)
+    {
+        addresses.push(real);
+    }
     if addresses.last() != Some(&peer) {
         addresses.push(peer);
     }

@@ -66,6 +66,7 @@ impl Sink for LogSink {
             let lines = events.join("\n") + "\n";
             file.lock().append(lines.as_bytes(), now)
         };
+
         Box::pin(async move {
             let appended = spawn_blocking(append).await?;
             let was_rotated = appended.context("cannot write to --audit-log-path")?;
@@ -96,6 +97,7 @@ impl Sink for WebhookSink {
         let list = format!(
             r#"{{"kind":"EventList","apiVersion":"{API_VERSION}","metadata":{{}},"items":[{items}]}}"#
         );
+
         Box::pin(async move {
             let list = Bytes::from(list);
             let mut backoff = self.initial_backoff;
@@ -106,10 +108,12 @@ impl Sink for WebhookSink {
                     self.is_failing = true;
                     return Err(error.into());
                 }
+
                 tracing::warn!(%error, ?backoff, "failed to send audit events to the webhook; retrying");
                 closing.run_until_cancelled(tokio::time::sleep(backoff)).await;
                 backoff = backoff.saturating_add(backoff / 2);
             }
+
             self.is_failing = false;
             Ok(())
         })

@@ -121,20 +121,23 @@ impl Policy {
     pub fn parse(bytes: &[u8]) -> Result<Policy> {
         let text = yaml::text(bytes)?;
         let policy: Policy = yaml::from_str(&text)?;
+
         let version = policy.api_version.as_str();
         let kind = policy.kind.as_str();
-        if (version, kind) != (API_VERSION, "Policy") {
+        if version != API_VERSION || kind != "Policy" {
             bail!("expected apiVersion {API_VERSION} and kind Policy, found {version:?} and {kind:?}");
         }
         if policy.rules.is_empty() {
             bail!("loaded illegal policy with 0 rules");
         }
+
         let rules = Path::new("rules");
         let mut errors = Errors::new();
         for (index, rule) in policy.rules.iter().enumerate() {
             rule.validate(&rules.index(index), &mut errors);
         }
         let Some(error) = errors.iter().next() else { return Ok(policy) };
+
         // A missing field has no line, but its rule has.
         let rule = error.field.split('.').next().unwrap_or_default();
         let line = yaml::line_of(&text, &error.field).or_else(|| yaml::line_of(&text, rule));
@@ -149,6 +152,7 @@ impl Policy {
         let Some(rule) = self.rules.iter().find(|rule| rule.matches(user, groups, request)) else {
             return Selection::default();
         };
+
         let omitted = self.omit_stages.iter().chain(&rule.omit_stages);
         Selection {
             level: rule.level.unwrap_or_default(),
@@ -168,10 +172,12 @@ impl Rule {
         !self.resources.is_empty() || !self.namespaces.is_empty()
     }
 
+    /// The checks and messages of upstream's `validatePolicyRule`.
     fn validate(&self, path: &Path<'_>, errors: &mut Errors) {
         if self.level.is_none() {
             errors.required(&path.child("level"), "");
         }
+
         let urls = path.child("nonResourceURLs");
         for (index, url) in self.non_resource_urls.iter().enumerate().filter(|(_, url)| *url != "*") {
             if !url.starts_with('/') {
@@ -183,6 +189,7 @@ impl Rule {
                 errors.invalid(&urls.index(index), url.as_str(), detail);
             }
         }
+
         let resources = path.child("resources");
         for (index, entry) in self.resources.iter().enumerate() {
             let path = resources.index(index);
@@ -195,6 +202,7 @@ impl Rule {
                 errors.invalid(&path.child("resourceNames"), entry.resource_names.clone(), detail);
             }
         }
+
         if !self.non_resource_urls.is_empty() && self.is_for_resources() {
             let detail = "rules cannot apply to both regular resources and non-resource URLs";
             errors.invalid(&urls, self.non_resource_urls.clone(), detail);
@@ -207,34 +215,44 @@ impl Rule {
         if !is_member || !allows(&self.users, user) || !allows(&self.verbs, request.verb) {
             return false;
         }
+
         if self.is_for_resources() {
             return !request.resource.is_empty()
                 && allows(&self.namespaces, request.namespace)
                 && (self.resources.is_empty() || self.resources.iter().any(|entry| entry.matches(request)));
         }
-        let matches_path = |url: &String| match url.strip_suffix('*') {
-            Some(prefix) => request.path.starts_with(prefix),
-            None => request.path == url,
-        };
+
         self.non_resource_urls.is_empty()
-            || (request.resource.is_empty() && self.non_resource_urls.iter().any(matches_path))
+            || (request.resource.is_empty()
+                && self.non_resource_urls.iter().any(|url| matches_path(url, request.path)))
     }
 }
 
 impl GroupResources {
     fn matches(&self, request: &Attributes<'_>) -> bool {
-        let matches_resource = |pattern: &String| match pattern.split_once('/') {
-            None => pattern == "*" || (pattern == request.resource && request.subresource.is_empty()),
-            // As upstream, `pods/*` includes pods themselves.
-            Some((resource, "*")) => resource == request.resource,
-            Some((resource, subresource)) => {
-                (resource == "*" || resource == request.resource)
-                    && !subresource.is_empty()
-                    && subresource == request.subresource
-            }
-        };
         (self.group == "*" || self.group == request.api_group)
             && allows(&self.resource_names, request.name)
-            && (self.resources.is_empty() || self.resources.iter().any(matches_resource))
+            && (self.resources.is_empty()
+                || self.resources.iter().any(|pattern| matches_resource(pattern, request)))
+    }
+}
+
+fn matches_path(pattern: &str, path: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => path.starts_with(prefix),
+        None => path == pattern,
+    }
+}
+
+fn matches_resource(pattern: &str, request: &Attributes<'_>) -> bool {
+    match pattern.split_once('/') {
+        None => pattern == "*" || (pattern == request.resource && request.subresource.is_empty()),
+        // As in upstream's `ruleMatchesResource`, `pods/*` includes pods themselves.
+        Some((resource, "*")) => resource == request.resource,
+        Some((resource, subresource)) => {
+            (resource == "*" || resource == request.resource)
+                && !subresource.is_empty()
+                && subresource == request.subresource
+        }
     }
 }

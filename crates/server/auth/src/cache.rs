@@ -39,7 +39,7 @@ impl<V: Clone> Cache<V> {
     pub fn get(&self, key: &Digest) -> Option<V> {
         let generations = self.0.lock();
         let (value, expiry) = generations.young.get(key).or_else(|| generations.old.get(key))?;
-        (Instant::now() < *expiry).then(|| value.clone())
+        if Instant::now() < *expiry { Some(value.clone()) } else { None }
     }
 
     /// Stores a value of `bytes`, unless `ttl` is zero or the value would displace much of the cache.
@@ -48,11 +48,13 @@ impl<V: Clone> Cache<V> {
         if ttl.is_zero() || bytes > GENERATION_BYTES / 8 {
             return;
         }
+
         let mut generations = self.0.lock();
         if generations.young_bytes + bytes + ENTRY_BYTES > GENERATION_BYTES {
             generations.old = std::mem::take(&mut generations.young);
             generations.young_bytes = 0;
         }
+
         generations.young_bytes += bytes + ENTRY_BYTES;
         generations.young.insert(key, (value, expiry));
     }

@@ -88,8 +88,8 @@ impl Expression {
 
     pub fn evaluate<'a>(&'a self, input: &'a Json) -> Result<Value<'a>> {
         let Variable { name, schema } = &self.variable;
-        let schema = Some(&**schema).filter(|schema| matches!(schema.ty, Type::Object(_)));
-        let variables = Variables(vec![(*name, Value::from_json(input, schema))]);
+        let object_schema = if matches!(schema.ty, Type::Object(_)) { Some(&**schema) } else { None };
+        let variables = Variables(vec![(*name, Value::from_json(input, object_schema))]);
         let result = self.program.evaluate(&variables, PER_CALL_LIMIT).result;
         result.map_err(|error| anyhow!("expression '{}' resulted in error: {error}", self.source))
     }

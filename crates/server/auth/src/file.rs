@@ -44,22 +44,28 @@ pub fn check_kind(api_version: &str, kind: &str, expected: &str) -> Result<()> {
 
 /// Fails with all errors, each with the line in `text` of its field or of the nearest parent.
 pub fn fail_on_errors(errors: &Errors, text: &str) -> Result<()> {
-    let describe = |error: &FieldError| {
-        // Upstream's paths leave out the field `webhook`.
-        let mut path = error.field.clone();
-        let mut path_with_webhook = error.field.replacen("].", "].webhook.", 1);
-        loop {
-            if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &path_with_webhook))
-            {
-                return format!("line {line}: {error}");
-            }
-            let Some(end) = path.rfind(['.', '[']) else { return error.to_string() };
-            path.truncate(end);
-            path_with_webhook.truncate(path_with_webhook.rfind(['.', '[']).unwrap_or_default());
+    if errors.is_empty() {
+        return Ok(());
+    }
+
+    let reported = errors.iter().take(MAX_REPORTED_ERRORS);
+    let messages: Vec<String> = reported.map(|error| describe_with_line(error, text)).collect();
+    bail!(aggregate(&messages))
+}
+
+fn describe_with_line(error: &FieldError, text: &str) -> String {
+    // Upstream's paths leave out the field `webhook`.
+    let mut path = error.field.clone();
+    let mut path_with_webhook = error.field.replacen("].", "].webhook.", 1);
+    loop {
+        if let Some(line) = yaml::line_of(text, &path).or_else(|| yaml::line_of(text, &path_with_webhook)) {
+            return format!("line {line}: {error}");
         }
-    };
-    let messages: Vec<String> = errors.iter().take(MAX_REPORTED_ERRORS).map(describe).collect();
-    if messages.is_empty() { Ok(()) } else { bail!(aggregate(&messages)) }
+
+        let Some(end) = path.rfind(['.', '[']) else { return error.to_string() };
+        path.truncate(end);
+        path_with_webhook.truncate(path_with_webhook.rfind(['.', '[']).unwrap_or_default());
+    }
 }
 
 /// The count and the last time of reloads, by status.
@@ -104,10 +110,12 @@ impl<T> Reloading<T> {
         let flag_and_path = || format!("{flag}: {}", path.display());
         let loaded = read(path).with_context(flag_and_path)?;
         let value = Arc::new(build(&loaded, None).with_context(flag_and_path)?);
+
         let absolute = std::path::absolute(path).with_context(flag_and_path)?;
         let source =
             Source { flag, path: absolute, metrics, loaded, checked: Instant::now(), last_error: None };
-        Ok(Reloading(Mutex::new(State { value, source: path.is_regular_file().then_some((source, build)) })))
+        let reloadable = if path.is_regular_file() { Some((source, build)) } else { None };
+        Ok(Reloading(Mutex::new(State { value, source: reloadable })))
     }
 
     /// The current value.
@@ -140,6 +148,7 @@ impl Source {
             apply(&text)?;
             Ok(Some(text))
         });
+
         match new_text {
             Ok(None) => {}
             Ok(Some(text)) => {

@@ -8,17 +8,22 @@ use tokio::time::Instant;
 const WINDOW: Duration = Duration::from_secs(60);
 const RECORDS_PER_WINDOW: u32 = 30;
 
-/// The start of the current window, and the records in it.
 #[derive(Default)]
-pub struct LogLimit(Mutex<Option<(Instant, u32)>>);
+pub struct LogLimit(Mutex<Option<Window>>);
+
+struct Window {
+    start: Instant,
+    records: u32,
+}
 
 impl LogLimit {
     /// Whether another record may be written.
     pub fn allows(&self) -> bool {
-        let mut window = self.0.lock();
-        let (start, count) =
-            window.filter(|(start, _)| start.elapsed() < WINDOW).unwrap_or((Instant::now(), 0));
-        *window = Some((start, count.saturating_add(1)));
-        count < RECORDS_PER_WINDOW
+        let mut current = self.0.lock();
+        current.take_if(|window| window.start.elapsed() >= WINDOW);
+        let window = current.get_or_insert_with(|| Window { start: Instant::now(), records: 0 });
+
+        window.records = window.records.saturating_add(1);
+        window.records <= RECORDS_PER_WINDOW
     }
 }

@@ -1,10 +1,10 @@
 //! The flags of authentication and authorization, and loading the files that they name.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args};
 use instrumentation::{API_SERVER, Counter, Gauge};
@@ -125,7 +125,7 @@ pub struct AuthConfig {
 
 impl std::fmt::Debug for AuthConfig {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("SignIn")
+        formatter.write_str("AuthConfig")
     }
 }
 
@@ -134,11 +134,32 @@ fn flag_or_empty(flag: &Option<String>) -> &str {
     flag.as_deref().unwrap_or_default()
 }
 
+fn load_token_file(path: &Path) -> Result<Reloading<TokenFile>> {
+    Reloading::load("--token-auth-file", path, None, Box::new(|text, _| TokenFile::parse(text)))
+}
+
+fn load_abac_policy(path: &Path) -> Result<Arc<AbacPolicy>> {
+    let policy = file::read(path).and_then(|text| AbacPolicy::parse(&text));
+    policy.map(Arc::new).with_context(|| format!("--authorization-policy-file: {}", path.display()))
+}
+
+/// An empty file must not select the system's CAs.
+fn read_ca_file(path: &Path) -> Result<String> {
+    let pem = file::read(path)?;
+    ensure!(!pem.is_empty(), "the file is empty");
+    Ok(pem)
+}
+
+fn claim_mapping(claim: &str, prefix: &str) -> Mapping {
+    Mapping { claim: claim.to_owned(), prefix: Some(prefix.to_owned()), ..Mapping::default() }
+}
+
 impl AuthFlags {
     /// Validates the flags and loads their files. `disallowed` are the issuers of service account tokens.
     pub fn load(&self, disallowed: &[String]) -> Result<AuthConfig> {
         let authorizers = self.load_authorizers()?;
         let issuers = self.load_issuers(disallowed)?;
+
         let from_file = issuers.as_ref().and_then(|issuers| issuers.get().anonymous.clone());
         let anonymous = match (from_file, self.anonymous_auth) {
             (Some(_), Some(_)) => {
@@ -160,10 +181,8 @@ impl AuthFlags {
             }
             (None, _) => Anonymous::PublicPaths,
         };
-        let load = |path: &PathBuf| {
-            Reloading::load("--token-auth-file", path, None, Box::new(|text, _| TokenFile::parse(text)))
-        };
-        let token_file = self.token_auth_file.as_ref().map(load).transpose()?;
+
+        let token_file = self.token_auth_file.as_deref().map(load_token_file).transpose()?;
         let authentication = Authentication {
             anonymous,
             token_file,
@@ -187,6 +206,7 @@ impl AuthFlags {
             || self.oidc_ca_file.is_some()
             || !self.oidc_signing_algs.is_empty()
             || !self.oidc_required_claim.is_empty();
+
         match (&self.authentication_config, has_flags) {
             (None, false) => Ok(None),
             (Some(_), true) => {
@@ -201,12 +221,11 @@ impl AuthFlags {
                 Reloading::load("--authentication-config", path, Some(metrics), Box::new(parse)).map(Some)
             }
             (None, true) => {
-                let algorithms = Some(self.oidc_signing_algs.clone()).filter(|list| !list.is_empty());
-                let issuers = Issuers::from_flags(
-                    self.jwt_authenticator()?,
-                    algorithms.unwrap_or(vec!["RS256".to_owned()]),
-                    disallowed,
-                );
+                let mut algorithms = self.oidc_signing_algs.clone();
+                if algorithms.is_empty() {
+                    algorithms.push("RS256".to_owned());
+                }
+                let issuers = Issuers::from_flags(self.jwt_authenticator()?, algorithms, disallowed);
                 Ok(Some(Reloading::fixed(issuers.context("--oidc-*")?)))
             }
         }
@@ -220,35 +239,31 @@ impl AuthFlags {
                 "oidc-issuer-url and oidc-client-id must be specified together when any oidc-* flags are set"
             );
         }
+
         let mut config = JwtAuthenticator::default();
         config.issuer.url = url.to_owned();
         config.issuer.audiences = vec![client.to_owned()];
         if let Some(path) = &self.oidc_ca_file {
-            // An empty file must not select the system's CAs.
-            let pem = file::read(path)
-                .and_then(|pem| if pem.is_empty() { bail!("the file is empty") } else { Ok(pem) });
             config.issuer.certificate_authority =
-                pem.with_context(|| format!("--oidc-ca-file: {}", path.display()))?;
+                read_ca_file(path).with_context(|| format!("--oidc-ca-file: {}", path.display()))?;
         }
+
+        // As in upstream's `ToAuthenticationConfig`, the issuer is the default prefix of all names but email addresses.
         let claim = self.oidc_username_claim.as_deref().unwrap_or("sub");
         let prefix = match flag_or_empty(&self.oidc_username_prefix) {
             "" if claim != "email" => format!("{url}#"),
             "-" => String::new(),
             prefix => prefix.to_owned(),
         };
-        let mapping = |claim: &str, prefix: &str| Mapping {
-            claim: claim.to_owned(),
-            prefix: Some(prefix.to_owned()),
-            ..Mapping::default()
-        };
-        config.claim_mappings.username = mapping(claim, &prefix);
-        config.claim_mappings.groups =
-            mapping(flag_or_empty(&self.oidc_groups_claim), flag_or_empty(&self.oidc_groups_prefix));
-        if flag_or_empty(&self.oidc_groups_claim).is_empty()
-            && !flag_or_empty(&self.oidc_groups_prefix).is_empty()
-        {
+        config.claim_mappings.username = claim_mapping(claim, &prefix);
+
+        let groups_claim = flag_or_empty(&self.oidc_groups_claim);
+        let groups_prefix = flag_or_empty(&self.oidc_groups_prefix);
+        config.claim_mappings.groups = claim_mapping(groups_claim, groups_prefix);
+        if groups_claim.is_empty() && !groups_prefix.is_empty() {
             tracing::warn!("--oidc-groups-prefix has no effect without --oidc-groups-claim");
         }
+
         for required in &self.oidc_required_claim {
             let (claim, value) =
                 required.split_once('=').context("--oidc-required-claim: expected CLAIM=VALUE")?;
@@ -269,22 +284,21 @@ impl AuthFlags {
             }
             return Ok(None);
         };
+
         let webhook =
             TokenWebhook::new(path, version.unwrap_or("v1beta1"), ttl.unwrap_or(Duration::from_secs(120)));
         webhook.map(Some).context(flag)
     }
 
     fn load_authorizers(&self) -> Result<Authorizers> {
-        let read_policy = |path: &PathBuf| {
-            let policy = file::read(path).and_then(|text| AbacPolicy::parse(&text));
-            policy.map(Arc::new).with_context(|| format!("--authorization-policy-file: {}", path.display()))
-        };
-        let abac = self.authorization_policy_file.as_ref().map(read_policy).transpose()?;
+        let abac = self.authorization_policy_file.as_deref().map(load_abac_policy).transpose()?;
+
         let has_webhook_options = self.authorization_webhook_version.is_some()
             || self.authorization_webhook_cache_authorized_ttl.is_some()
             || self.authorization_webhook_cache_unauthorized_ttl.is_some();
         let modes = &self.authorization_mode;
         let has_webhook = self.authorization_webhook_config_file.is_some();
+
         let authorizers = match &self.authorization_config {
             Some(_) if has_webhook_options || has_webhook || !modes.is_empty() => {
                 let others = "--authorization-mode or --authorization-webhook-* flags";
@@ -296,28 +310,13 @@ impl AuthFlags {
                 };
                 let metrics =
                     Some(ReloadMetrics { count: &AUTHORIZATION_RELOADS, last_time: &AUTHORIZATION_RELOADED });
-                Authorizers(Chain::File(Box::new(Reloading::load(
-                    "--authorization-config",
-                    path,
-                    metrics,
-                    Box::new(parse),
-                )?)))
+                let file = Reloading::load("--authorization-config", path, metrics, Box::new(parse))?;
+                Authorizers(Chain::File(Box::new(file)))
             }
             None if modes.is_empty() => Authorizers::default(),
-            None => {
-                if (1..modes.len()).any(|index| modes[..index].contains(&modes[index])) {
-                    bail!("authorization-mode {modes:?} has mode specified more than once");
-                }
-                let link = |mode: &String| {
-                    if mode == "Webhook" {
-                        self.webhook_authorizer()
-                    } else {
-                        Link::of_type(mode, abac.as_ref())
-                    }
-                };
-                Authorizers(Chain::Fixed(modes.iter().map(link).collect::<Result<_, _>>()?))
-            }
+            None => Authorizers(Chain::Fixed(self.links_of_modes(abac.as_ref())?)),
         };
+
         if self.authorization_policy_file.is_some() && !authorizers.has("ABAC") {
             bail!("cannot specify --authorization-policy-file without mode ABAC");
         }
@@ -330,24 +329,41 @@ impl AuthFlags {
         Ok(authorizers)
     }
 
+    fn links_of_modes(&self, abac: Option<&Arc<AbacPolicy>>) -> Result<Vec<Link>> {
+        let modes = &self.authorization_mode;
+        if (1..modes.len()).any(|index| modes[..index].contains(&modes[index])) {
+            bail!("authorization-mode {} has mode specified more than once", modes.join(","));
+        }
+
+        let mut links = Vec::new();
+        for mode in modes {
+            let link =
+                if mode == "Webhook" { self.webhook_authorizer()? } else { Link::of_type(mode, abac)? };
+            links.push(link);
+        }
+        Ok(links)
+    }
+
     fn webhook_authorizer(&self) -> Result<Link> {
-        let kubeconfig = self.authorization_webhook_config_file.clone();
-        let webhook = WebhookAuthorizer::new(WebhookSettings {
+        let Some(kubeconfig) = self.authorization_webhook_config_file.clone() else {
+            bail!("authorization-mode Webhook's authorization config file not passed");
+        };
+
+        let settings = WebhookSettings {
             name: "default".to_owned(),
-            kubeconfig: kubeconfig
-                .context("authorization-mode Webhook's authorization config file not passed")?,
+            kubeconfig,
             version: self.authorization_webhook_version.as_deref().unwrap_or("v1beta1").to_owned(),
             timeout: Duration::from_secs(30),
             authorized_ttl: self
                 .authorization_webhook_cache_authorized_ttl
-                .unwrap_or(Duration::from_secs(300)),
+                .unwrap_or(authz::DEFAULT_AUTHORIZED_TTL),
             unauthorized_ttl: self
                 .authorization_webhook_cache_unauthorized_ttl
-                .unwrap_or(Duration::from_secs(30)),
+                .unwrap_or(authz::DEFAULT_UNAUTHORIZED_TTL),
             denies_on_failure: false,
             conditions: Vec::new(),
-        });
-        let webhook = webhook.context("--authorization-webhook-config-file")?;
+        };
+        let webhook = WebhookAuthorizer::new(settings).context("--authorization-webhook-config-file")?;
         Ok(Link::new(Mode::Webhook(Box::new(webhook))))
     }
 }

@@ -81,23 +81,31 @@ impl ReviewClient {
 
     fn shared_call(&self, key: Digest) -> Option<Arc<OnceCell<Outcome>>> {
         let mut in_flight = self.in_flight.lock();
-        if let Some(call) = in_flight.get(&key).and_then(Weak::upgrade).filter(|call| !call.initialized()) {
+        if let Some(call) = in_flight.get(&key).and_then(Weak::upgrade)
+            && !call.initialized()
+        {
             return Some(call);
         }
+
         in_flight.retain(|_, call| call.strong_count() > 0);
         if in_flight.len() >= MAX_PENDING {
             return None;
         }
+
         let call = Arc::new(OnceCell::new());
         in_flight.insert(key, Arc::downgrade(&call));
         Some(call)
     }
 
     async fn call(&self, spec: &Value) -> Outcome {
-        let probe = self.stalled.load(Ordering::Relaxed).then(|| self.probes.try_acquire());
-        let _probe = probe.transpose().map_err(|_| ReviewError::Stalled)?;
-        let body = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {}, "spec": spec});
-        let body = Bytes::from(body.to_string());
+        let _probe = if self.stalled.load(Ordering::Relaxed) {
+            Some(self.probes.try_acquire().map_err(|_| ReviewError::Stalled)?)
+        } else {
+            None
+        };
+        let review = json!({"apiVersion": self.api_version, "kind": self.kind, "metadata": {}, "spec": spec});
+        let body = Bytes::from(review.to_string());
+
         let started = Instant::now();
         let mut attempts = 0;
         let result = loop {
@@ -111,13 +119,14 @@ impl ReviewClient {
             }
             tokio::time::sleep(delay).await;
         };
+
         let stalled = result.is_err() && started.elapsed() >= self.timeout.min(STALL_TIME);
         self.stalled.store(stalled, Ordering::Relaxed);
         parse_status(&result?, self.kind).map(Arc::new)
     }
 }
 
-/// As upstream, a refused connection is not retried.
+/// As in upstream's `DefaultShouldRetry`, a refused connection is not retried.
 fn is_transient(error: &CallError) -> bool {
     match error {
         CallError::Status { code, .. } => matches!(code, 429 | 500 | 504),

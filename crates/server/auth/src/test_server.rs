@@ -49,6 +49,7 @@ impl TestServer {
         let acceptor = TlsAcceptor::from(Arc::new(
             config.with_single_cert(vec![identity.cert.der().clone()], key).expect("TLS"),
         ));
+
         let listener = test_support::bind_tcp("127.0.0.1:0").await.expect("a port");
         let url = format!("https://{}", listener.local_addr().expect("an address"));
         let script = Arc::new(Mutex::new(Script::default()));
@@ -60,6 +61,7 @@ impl TestServer {
                 connections.spawn(serve(acceptor.clone(), stream, shared.clone()));
             }
         });
+
         let directory = tempfile::tempdir().expect("a directory");
         let server = TestServer { url, certificate: identity.cert.pem(), script, directory, _tasks: tasks };
         let cluster = json!({"server": format!("{}/hook", server.url), "certificate-authority-data": STANDARD.encode(&server.certificate)});
@@ -105,6 +107,7 @@ async fn serve(acceptor: TlsAcceptor, stream: TcpStream, script: Arc<Mutex<Scrip
     let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await?;
+
     let path = head.split(' ').nth(1).unwrap_or_default();
     let (status, body) = {
         let mut script = script.lock().expect("the script");
@@ -114,6 +117,7 @@ async fn serve(acceptor: TlsAcceptor, stream: TcpStream, script: Arc<Mutex<Scrip
     if status == HANG {
         std::future::pending::<()>().await;
     }
+
     let location = if status == 302 { format!("Location: {body}\r\n") } else { String::new() };
     let response = format!(
         "HTTP/1.1 {status} X\r\n{location}Connection: close\r\nContent-Length: {}\r\n\r\n{body}",

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-const AUTHENTICATED: &str = "system:authenticated";
+pub(crate) const AUTHENTICATED: &str = "system:authenticated";
+/// Estimates of the memory that a string and a non-empty map take besides their text.
+pub(crate) const STRING_OVERHEAD_BYTES: usize = 48;
+const MAP_OVERHEAD_BYTES: usize = 640;
 
 /// An authenticated user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +21,7 @@ pub struct User {
 }
 
 impl User {
-    /// Adds the group `system:authenticated`, unless the authenticator has decided that itself.
+    /// Like upstream's `AuthenticatedGroupAdder`, adds `system:authenticated` unless the authenticator has decided that itself.
     pub(crate) fn with_authenticated_group(mut self) -> User {
         let is_decided =
             self.groups.iter().any(|group| group == AUTHENTICATED || group == "system:unauthenticated");
@@ -32,6 +35,7 @@ impl User {
     pub(crate) fn size(&self) -> usize {
         let extra = self.extra.iter().flat_map(|(key, values)| values.iter().chain([key]));
         let texts = [&self.name, &self.uid].into_iter().chain(&self.groups).chain(extra);
-        texts.map(|text| text.len() + 48).sum::<usize>() + if self.extra.is_empty() { 0 } else { 640 }
+        let text_bytes: usize = texts.map(|text| text.len() + STRING_OVERHEAD_BYTES).sum();
+        if self.extra.is_empty() { text_bytes } else { text_bytes + MAP_OVERHEAD_BYTES }
     }
 }

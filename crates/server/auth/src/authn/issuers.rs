@@ -14,7 +14,7 @@ use serde_json::Value;
 use small_code::StableSort;
 use tokio::time::Instant;
 
-use super::config::{AuthenticationConfiguration, JwtAuthenticator};
+use super::config::{AuthenticationConfiguration, IssuerConfig, JwtAuthenticator};
 use super::jwt::{ALGORITHMS, Jwt};
 use super::mapping::{ClaimMapper, Source};
 use super::provider::{Location, Provider};
@@ -69,6 +69,7 @@ impl Issuers {
     pub fn parse(text: &str, disallowed: &[String], previous: Option<&Issuers>) -> Result<Issuers> {
         let config: AuthenticationConfiguration = yaml::from_str(text)?;
         file::check_kind(&config.api_version, &config.kind, "AuthenticationConfiguration")?;
+
         let mut errors = Errors::new();
         let issuers = compile_issuers(&config.jwt, disallowed, previous, &mut errors)?;
         let anonymous =
@@ -77,6 +78,7 @@ impl Issuers {
             errors.forbidden(&Path::new("anonymous"), "changed from initial configuration file");
         }
         file::fail_on_errors(&errors, text).context("invalid authentication configuration")?;
+
         let issuers = Issuers {
             anonymous,
             issuers,
@@ -101,6 +103,10 @@ impl Issuers {
         Ok(Issuers { anonymous: None, issuers, algorithms, verified: Cache::default() })
     }
 
+    fn provider_at(&self, location: &Location) -> Option<&Arc<Provider>> {
+        self.issuers.iter().map(|issuer| &issuer.provider).find(|provider| provider.location() == location)
+    }
+
     pub fn prefetch(&self) {
         for issuer in &self.issuers {
             issuer.provider.start_fetch();
@@ -109,7 +115,10 @@ impl Issuers {
 
     pub fn cached_user(&self, token: &Digest, now: Timestamp) -> Option<Arc<User>> {
         let VerifiedToken { user, expiry, issuer, generation } = self.verified.get(token)?;
-        (now <= expiry && self.issuers[issuer].provider.generation() == generation).then_some(user)
+        if now > expiry || self.issuers[issuer].provider.generation() != generation {
+            return None;
+        }
+        Some(user)
     }
 
     /// The user of a token, or `None` if it is not a JWT of one of the issuers.
@@ -118,10 +127,12 @@ impl Issuers {
         let found = self.issuers.iter().position(|issuer| issuer.provider.location().issuer == jwt.issuer());
         let Some(index) = found else { return Ok(None) };
         let issuer = &self.issuers[index];
+
         let started = Instant::now();
         let result = issuer.verify(index, jwt, &self.algorithms, now).await;
         let outcome = if result.is_ok() { "success" } else { "failure" };
         LATENCY.with([outcome, &issuer.hash]).observe_duration(started.elapsed());
+
         let verified = result?;
         let user = verified.user.clone();
         self.verified.insert(digest(token.as_bytes()), verified, user.size(), CACHE_TTL);
@@ -142,35 +153,28 @@ fn compile_issuers(
         errors.too_many(&list, configs.len(), MAX_ISSUERS);
         return Ok(issuers);
     }
+
     for (index, config) in configs.iter().enumerate() {
         let item = list.index(index);
         let issuer = &config.issuer;
         let at = item.child("issuer");
         validation::validate_issuer(issuer, disallowed, &at, errors);
         let mapper = validation::compile_mapper(config, &item, errors);
-        let earlier = || configs[..index].iter().map(|earlier| &earlier.issuer);
-        if earlier().any(|earlier| earlier.url == issuer.url) {
-            errors.duplicate(&at.child("url"), issuer.url.as_str());
-        }
-        if !issuer.discovery_url.is_empty()
-            && earlier().any(|earlier| earlier.discovery_url == issuer.discovery_url)
-        {
-            errors.duplicate(&at.child("discoveryURL"), issuer.discovery_url.as_str());
-        }
+        validate_unique_urls(issuer, &configs[..index], &at, errors);
         if !errors.is_empty() {
             continue;
         }
+
         let location = Location {
             issuer: issuer.url.clone(),
             discovery_url: issuer.discovery_url.clone(),
             authorities: issuer.certificate_authority.clone(),
         };
-        let mut known =
-            previous.into_iter().flat_map(|previous| &previous.issuers).map(|known| &known.provider);
-        let provider = match known.find(|known| *known.location() == location) {
+        let provider = match previous.and_then(|previous| previous.provider_at(&location)) {
             Some(known) => known.clone(),
             None => Arc::new(Provider::new(location)?),
         };
+
         let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
         let hash = format!("sha256:{hex}");
         let mut audiences = issuer.audiences.clone();
@@ -178,6 +182,21 @@ fn compile_issuers(
         issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });
     }
     Ok(issuers)
+}
+
+fn validate_unique_urls(
+    issuer: &IssuerConfig,
+    earlier: &[JwtAuthenticator],
+    at: &Path<'_>,
+    errors: &mut Errors,
+) {
+    let IssuerConfig { url, discovery_url, .. } = issuer;
+    if earlier.iter().any(|other| other.issuer.url == *url) {
+        errors.duplicate(&at.child("url"), url.as_str());
+    }
+    if !discovery_url.is_empty() && earlier.iter().any(|other| other.issuer.discovery_url == *discovery_url) {
+        errors.duplicate(&at.child("discoveryURL"), discovery_url.as_str());
+    }
 }
 
 impl Issuer {
@@ -191,6 +210,7 @@ impl Issuer {
     ) -> Result<VerifiedToken> {
         let expiry = self.check_claims_and_header(&jwt, algorithms, now).context("oidc: verify token")?;
         let generation = self.provider.verify(&jwt).await?;
+
         if let Source::Claim { name, .. } = &self.mapper.groups
             && jwt.claims.get(name).is_none()
             && let Some(source) = jwt.claims["_claim_names"].get(name)
@@ -199,6 +219,7 @@ impl Issuer {
             let groups = self.distributed_claim(name, source, algorithms, now).await;
             jwt.claims[name] = groups.context("oidc: could not expand distributed claims")?;
         }
+
         let user = Arc::new(self.mapper.map_user(&jwt.claims)?);
         Ok(VerifiedToken { user, expiry, issuer: index, generation })
     }
@@ -210,10 +231,12 @@ impl Issuer {
         now: Timestamp,
     ) -> Result<Timestamp> {
         let expiry = jwt.check_claims(&self.audiences, now)?;
-        jwt.check_header(algorithms).map(|()| expiry)
+        jwt.check_header(algorithms)?;
+        Ok(expiry)
     }
 
-    /// Fetches a claim from the endpoint that a verified token names. As upstream, an aggregated claim counts as absent.
+    /// Fetches a claim from the endpoint that a verified token names. As in upstream's `claimResolver`, an aggregated claim,
+    /// which has no endpoint, counts as absent.
     async fn distributed_claim(
         &self,
         name: &str,
@@ -224,13 +247,16 @@ impl Issuer {
         if !source.is_object() {
             bail!("_claim_sources lacks the source of the claim {name:?}");
         }
-        let Some(url) = source["endpoint"].as_str().filter(|url| !url.is_empty()) else {
+        let url = source["endpoint"].str_or_empty();
+        if url.is_empty() {
             return Ok(Value::Null);
-        };
-        let body = self.provider.get(url, source["access_token"].str_or_empty()).await;
-        let body = body.with_context(|| format!("while getting distributed claim {name:?}"))?;
-        let jwt = str::from_utf8(&body).ok().and_then(|text| Jwt::parse(text.trim()));
-        let jwt = jwt.context("the endpoint did not return a JWT")?;
+        }
+
+        let response = self.provider.get(url, source["access_token"].str_or_empty()).await;
+        let body = response.with_context(|| format!("while getting distributed claim {name:?}"))?;
+        let text = str::from_utf8(&body).unwrap_or_default();
+        let jwt = Jwt::parse(text.trim()).context("the endpoint did not return a JWT")?;
+
         self.check_claims_and_header(&jwt, algorithms, now)?;
         let provider = self.claim_provider(jwt.issuer())?;
         provider.verify(&jwt).await?;
@@ -241,15 +267,12 @@ impl Issuer {
     }
 
     fn claim_provider(&self, issuer: &str) -> Result<Arc<Provider>> {
-        if let Some(known) = self
-            .claim_providers
-            .lock()
-            .iter()
-            .chain([&self.provider])
-            .find(|known| known.location().issuer == issuer)
-        {
-            return Ok(known.clone());
+        for known in self.claim_providers.lock().iter().chain([&self.provider]) {
+            if known.location().issuer == issuer {
+                return Ok(known.clone());
+            }
         }
+
         let authorities = self.provider.location().authorities.clone();
         let location = Location { issuer: issuer.to_owned(), discovery_url: String::new(), authorities };
         let provider = Arc::new(Provider::new(location)?);

@@ -16,6 +16,7 @@ pub const ALGORITHMS: [&str; 8] = ["ES256", "ES384", "PS256", "PS384", "PS512", 
 const LEEWAY: f64 = 60.0;
 /// Further keys of a set are ignored.
 const MAX_KEYS: usize = 256;
+const MIN_RSA_MODULUS_BYTES: usize = 256;
 
 /// A token whose signature has not been verified.
 pub struct Jwt<'a> {
@@ -48,11 +49,8 @@ impl Jwt<'_> {
     pub fn parse(token: &str) -> Option<Jwt<'_>> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
-        let object = |part: &str| {
-            serde_json::from_slice::<Value>(&URL_SAFE_NO_PAD.decode(part).ok()?).ok().filter(Value::is_object)
-        };
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        Some(Jwt { claims: object(claims)?, header: object(header)?, signed, signature })
+        Some(Jwt { claims: decode_object(claims)?, header: decode_object(header)?, signed, signature })
     }
 
     pub fn issuer(&self) -> &str {
@@ -77,31 +75,34 @@ impl Jwt<'_> {
                 several => bail!("oidc: expected audience in {} got {}", go_list(several), go_list(&found)),
             }
         }
-        let time = |seconds: f64| {
-            Timestamp::from_second(seconds as i64).unwrap_or(if seconds < 0.0 {
-                Timestamp::MIN
-            } else {
-                Timestamp::MAX
-            })
-        };
-        let expiry = time(self.time_claim("exp")?.context("oidc: token is expired (it has no exp claim)")?);
+
+        let expiry_seconds =
+            self.time_claim("exp")?.context("oidc: token is expired (it has no exp claim)")?;
+        let expiry = saturating_timestamp(expiry_seconds);
         if expiry < now {
             bail!("oidc: token is expired (Token Expiry: {expiry})");
         }
-        match self.time_claim("nbf")? {
-            Some(start) if time(start - LEEWAY) > now => {
-                bail!("oidc: current time {now} before the nbf (not before) time: {}", time(start))
-            }
-            _ => Ok(expiry),
+
+        if let Some(start) = self.time_claim("nbf")?
+            && saturating_timestamp(start - LEEWAY) > now
+        {
+            let not_before = saturating_timestamp(start);
+            bail!("oidc: current time {now} before the nbf (not before) time: {not_before}");
         }
+        Ok(expiry)
     }
 
     /// Some providers write times as strings.
     fn time_claim(&self, name: &str) -> Result<Option<f64>> {
-        let Some(claim) = self.claims.get(name).filter(|claim| !claim.is_null()) else { return Ok(None) };
-        let seconds =
-            claim.as_f64().or_else(|| claim.as_str()?.parse().ok()).filter(|seconds| seconds.is_finite());
-        seconds.map(Some).with_context(|| format!("oidc: failed to unmarshal claims: {name} is not a number"))
+        let seconds = match &self.claims[name] {
+            Value::Null => return Ok(None),
+            Value::String(text) => text.parse().ok(),
+            other => other.as_f64(),
+        };
+        if !seconds.is_some_and(f64::is_finite) {
+            bail!("oidc: failed to unmarshal claims: {name} is not a number");
+        }
+        Ok(seconds)
     }
 
     pub fn check_header(&self, algorithms: &[String]) -> Result<()> {
@@ -110,10 +111,10 @@ impl Jwt<'_> {
             let expected = go_list(algorithms);
             bail!("oidc: id token signed with unsupported algorithm, expected {expected} got {algorithm:?}");
         }
-        match self.header.get("crit") {
-            Some(_) => bail!("oidc: malformed jwt: critical header parameters are not supported"),
-            None => Ok(()),
+        if self.header.get("crit").is_some() {
+            bail!("oidc: malformed jwt: critical header parameters are not supported");
         }
+        Ok(())
     }
 
     /// Whether the key that the header names has signed it, or any key if it names none.
@@ -128,6 +129,7 @@ impl Jwt<'_> {
         let ecdsa = |algorithm: &'static signature::EcdsaVerificationAlgorithm, point: &[u8]| {
             UnparsedPublicKey::new(algorithm, point).verify(message, signed).is_ok()
         };
+
         match (key, self.algorithm()) {
             (Material::P256(point), "ES256") => ecdsa(&signature::ECDSA_P256_SHA256_FIXED, point),
             (Material::P384(point), "ES384") => ecdsa(&signature::ECDSA_P384_SHA384_FIXED, point),
@@ -149,6 +151,16 @@ impl Jwt<'_> {
     }
 }
 
+fn decode_object(part: &str) -> Option<Value> {
+    let json = URL_SAFE_NO_PAD.decode(part).ok()?;
+    serde_json::from_slice(&json).ok().filter(Value::is_object)
+}
+
+fn saturating_timestamp(seconds: f64) -> Timestamp {
+    let nearest_limit = if seconds < 0.0 { Timestamp::MIN } else { Timestamp::MAX };
+    Timestamp::from_second(seconds as i64).unwrap_or(nearest_limit)
+}
+
 impl Key {
     /// The signing keys of supported types in a key set. `None` if the document is not a key set.
     pub fn from_key_set(set: &Value) -> Option<Vec<Key>> {
@@ -156,31 +168,44 @@ impl Key {
     }
 
     fn from_jwk(jwk: &Value) -> Option<Key> {
-        let text = |name: &str| jwk[name].str_or_empty();
-        // Providers differ in padding and in leading zeros.
-        let number = |name: &str| {
-            let bytes = URL_SAFE_NO_PAD.decode(text(name).trim_end_matches('=')).ok()?;
-            Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect::<Vec<u8>>())
-        };
-        let point = |size: usize| {
-            let mut point = vec![4];
-            for coordinate in [number("x")?, number("y")?] {
-                point.resize(point.len() + size.checked_sub(coordinate.len())?, 0);
-                point.extend(coordinate);
-            }
-            Some(point)
-        };
-        let material = match (text("kty"), text("crv")) {
-            _ if text("use") == "enc" => return None,
+        if jwk["use"] == "enc" {
+            return None;
+        }
+
+        let material = match (jwk["kty"].str_or_empty(), jwk["crv"].str_or_empty()) {
             ("RSA", _) => {
-                Material::Rsa { modulus: number("n").filter(|n| n.len() >= 256)?, exponent: number("e")? }
+                let modulus = decode_number(&jwk["n"])?;
+                if modulus.len() < MIN_RSA_MODULUS_BYTES {
+                    return None;
+                }
+                Material::Rsa { modulus, exponent: decode_number(&jwk["e"])? }
             }
-            ("EC", "P-256") => Material::P256(point(32)?),
-            ("EC", "P-384") => Material::P384(point(48)?),
+            ("EC", "P-256") => Material::P256(decode_point(jwk, 32)?),
+            ("EC", "P-384") => Material::P384(decode_point(jwk, 48)?),
             _ => return None,
         };
-        Some(Key { id: text("kid").to_owned(), material })
+        Some(Key { id: jwk["kid"].str_or_empty().to_owned(), material })
     }
+}
+
+/// A big-endian number of a JWK. Providers differ in padding and in leading zeros, so both are removed.
+fn decode_number(field: &Value) -> Option<Vec<u8>> {
+    let bytes = URL_SAFE_NO_PAD.decode(field.str_or_empty().trim_end_matches('=')).ok()?;
+    Some(bytes.into_iter().skip_while(|byte| *byte == 0).collect())
+}
+
+/// The point of a JWK in the uncompressed form of SEC 1, which ring expects.
+fn decode_point(jwk: &Value, coordinate_bytes: usize) -> Option<Vec<u8>> {
+    const UNCOMPRESSED: u8 = 4;
+
+    let mut point = vec![UNCOMPRESSED];
+    for name in ["x", "y"] {
+        let coordinate = decode_number(&jwk[name])?;
+        let leading_zeros = coordinate_bytes.checked_sub(coordinate.len())?;
+        point.resize(point.len() + leading_zeros, 0);
+        point.extend(coordinate);
+    }
+    Some(point)
 }
 
 /// Go's `%q` of a list.

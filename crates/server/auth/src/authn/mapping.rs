@@ -1,6 +1,6 @@
 //! Maps the claims of a verified token to a user, and applies the validation rules. Pure.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cel::value::Value as CelValue;
 use serde_json::{Value, json};
 
@@ -43,30 +43,18 @@ pub struct ClaimMapper {
 
 impl ClaimMapper {
     pub fn map_user(&self, claims: &Value) -> Result<User> {
-        let input =
-            for_expressions(claims, self.expressions().any(|expression| expression.source.contains("__")));
-        let mut user = User { name: self.username(claims, &input)?, ..User::default() };
-        user.groups = match &self.groups {
-            Source::None => Vec::new(),
-            Source::Claim { name, prefix } => {
-                let groups = string_list_claim(&claims[name]);
-                let groups = groups.with_context(|| {
-                    format!("oidc: parse groups claim {name:?}: not a string or a list of strings")
-                })?;
-                groups.into_iter().map(|group| format!("{prefix}{group}")).collect()
-            }
-            Source::Expression(groups) => {
-                evaluate_strings(groups, &input).context("oidc: error evaluating group claim expression")?
-            }
+        let uses_escapes = self.expressions().any(|expression| expression.source.contains("__"));
+        let input = to_expression_input(claims, uses_escapes);
+        let mut user = User {
+            name: self.username(claims, &input)?,
+            groups: self.groups(claims, &input)?,
+            uid: self.uid(claims, &input)?,
+            ..User::default()
         };
-        user.uid = match &self.uid {
-            Source::None => String::new(),
-            Source::Claim { name, .. } => string_claim(claims, name)
-                .with_context(|| format!("oidc: parse uid claim {name:?}"))?
-                .to_owned(),
-            Source::Expression(uid) => evaluate_string(uid, "uid", &input)?,
-        };
-        if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
+
+        if let Some(id) = claims["jti"].as_str()
+            && !id.is_empty()
+        {
             user.extra.insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
         }
         for (key, expression) in &self.extra {
@@ -77,6 +65,7 @@ impl ClaimMapper {
                 user.extra.insert(key.clone(), values);
             }
         }
+
         self.check_required(claims)?;
         check_rules(&self.claim_rules, &input)
             .context("oidc: error evaluating claim validation expression")?;
@@ -106,13 +95,48 @@ impl ClaimMapper {
             }
             Source::None => bail!("oidc: no username mapping"),
         };
-        let username = string_claim(claims, name)
-            .and_then(|text| if text.is_empty() { bail!("the claim is empty") } else { Ok(text) });
-        let username = username.with_context(|| format!("oidc: parse username claims {name:?}"))?;
-        match claims.get("email_verified").filter(|_| name == "email") {
-            None | Some(Value::Bool(true)) => Ok(format!("{prefix}{username}")),
-            Some(Value::Bool(false) | Value::Null) => bail!("oidc: email not verified"),
-            Some(_) => bail!("oidc: parse 'email_verified' claim: not a boolean"),
+
+        let describe_failure = || format!("oidc: parse username claims {name:?}");
+        let username = string_claim(claims, name).with_context(describe_failure)?;
+        if username.is_empty() {
+            return Err(anyhow!("the claim is empty").context(describe_failure()));
+        }
+
+        // As in upstream's `getUsername`, an address is accepted unless the token says that it is unverified.
+        if name == "email" {
+            match claims.get("email_verified") {
+                None | Some(Value::Bool(true)) => {}
+                Some(Value::Bool(false) | Value::Null) => bail!("oidc: email not verified"),
+                Some(_) => bail!("oidc: parse 'email_verified' claim: not a boolean"),
+            }
+        }
+        Ok(format!("{prefix}{username}"))
+    }
+
+    fn groups(&self, claims: &Value, input: &Value) -> Result<Vec<String>> {
+        match &self.groups {
+            Source::None => Ok(Vec::new()),
+            Source::Claim { name, prefix } => {
+                let Some(groups) = string_list_claim(&claims[name]) else {
+                    bail!("oidc: parse groups claim {name:?}: not a string or a list of strings");
+                };
+                Ok(groups.into_iter().map(|group| format!("{prefix}{group}")).collect())
+            }
+            Source::Expression(groups) => {
+                evaluate_strings(groups, input).context("oidc: error evaluating group claim expression")
+            }
+        }
+    }
+
+    fn uid(&self, claims: &Value, input: &Value) -> Result<String> {
+        match &self.uid {
+            Source::None => Ok(String::new()),
+            Source::Claim { name, .. } => {
+                let uid =
+                    string_claim(claims, name).with_context(|| format!("oidc: parse uid claim {name:?}"))?;
+                Ok(uid.to_owned())
+            }
+            Source::Expression(uid) => evaluate_string(uid, "uid", input),
         }
     }
 
@@ -145,19 +169,23 @@ pub fn string_list_claim(claim: &Value) -> Option<Vec<&str>> {
 
 /// The claims as upstream's expressions see them: numbers are doubles, and with `escapes` a name such as `a.b` is also
 /// found as `a__dot__b`. The JSON parser has bounded the depth.
-fn for_expressions(value: &Value, escapes: bool) -> Value {
+fn to_expression_input(value: &Value, escapes: bool) -> Value {
     match value {
         Value::Number(number) => number.as_f64().into(),
-        Value::Array(items) => items.iter().map(|item| for_expressions(item, escapes)).collect(),
+        Value::Array(items) => items.iter().map(|item| to_expression_input(item, escapes)).collect(),
         Value::Object(fields) => {
-            let rename =
-                |name: &String| cel::types::escape(name).filter(|escaped| escapes && escaped != name);
             let mut converted = serde_json::Map::new();
             for (name, field) in fields {
-                // Only the copy under the escaped name is converted recursively, or the size would double at each level.
-                let alias = rename(name).map(|escaped| (escaped, for_expressions(field, true)));
-                converted.insert(name.clone(), for_expressions(field, escapes && alias.is_none()));
-                converted.extend(alias);
+                if escapes
+                    && let Some(escaped) = cel::types::escape(name)
+                    && escaped != *name
+                {
+                    // Only the copy under the escaped name has escapes inside, or the size would double at each level.
+                    converted.insert(name.clone(), to_expression_input(field, false));
+                    converted.insert(escaped, to_expression_input(field, true));
+                } else {
+                    converted.insert(name.clone(), to_expression_input(field, escapes));
+                }
             }
             converted.into()
         }
@@ -180,6 +208,7 @@ fn evaluate_strings(expression: &Expression, input: &Value) -> Result<Vec<String
         CelValue::List(list) => list.iter().collect(),
         other => vec![other],
     };
+
     let mut texts = Vec::new();
     for value in values {
         let CelValue::String(text) = value else { bail!(NOT_STRINGS) };

@@ -84,9 +84,14 @@ impl Authentication {
         if self.token_file.is_none() && self.issuers.is_none() {
             return None;
         }
+
         let digest = digest(token.as_bytes());
-        let listed = self.token_file.as_ref().and_then(|file| file.get().user(&digest));
-        listed.or_else(|| self.issuers.as_ref()?.get().cached_user(&digest, now))
+        if let Some(file) = &self.token_file
+            && let Some(user) = file.get().user(&digest)
+        {
+            return Some(user);
+        }
+        self.issuers.as_ref()?.get().cached_user(&digest, now)
     }
 
     /// Tries the token's OIDC issuer and then the webhook. `api_audiences` are the server's audiences. The error has the reason of
@@ -102,16 +107,19 @@ impl Authentication {
             if token.len() > MAX_TOKEN_BYTES {
                 return Err(vec![format!("the token is longer than {MAX_TOKEN_BYTES} bytes")]);
             }
+
             let mut reasons = Vec::new();
             let audiences = intersection(requested_audiences, api_audiences);
-            if let Some(issuers) = self.issuers.as_ref().filter(|_| !audiences.is_empty()).map(Reloading::get)
+            if !audiences.is_empty()
+                && let Some(issuers) = &self.issuers
             {
-                match issuers.verify(token, now).await {
+                match issuers.get().verify(token, now).await {
                     Ok(Some(user)) => return Ok(Identity { user, audiences }),
                     Ok(None) => {}
                     Err(error) => reasons.push(truncate_message(format!("{error:#}"))),
                 }
             }
+
             if let Some(webhook) = &self.webhook {
                 match webhook.verify(token, api_audiences, requested_audiences).await {
                     Ok(Some(identity)) => return Ok(identity),
@@ -119,6 +127,7 @@ impl Authentication {
                     Err(error) => reasons.push(truncate_message(format!("{error:#}"))),
                 }
             }
+
             if !reasons.is_empty() && self.log_limit.allows() {
                 tracing::warn!(reason = reasons.join("; "), "unable to authenticate a bearer token");
             }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, bail};
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
-use http::{Request, Uri};
+use http::{HeaderValue, Request, Uri};
 use http_client::Client;
 use offload::Mutex;
 use serde_json::Value;
@@ -93,13 +93,15 @@ impl Provider {
             let state = self.shared.state.lock();
             (state.checked.is_none_or(|checked| checked.elapsed() >= MAX_KEY_AGE), state.error.is_none())
         };
+
+        let fetch = if is_old { self.start_fetch() } else { None };
         // No token with a known key waits for a provider that is known to be down.
-        let fetch = if is_old { self.start_fetch().filter(|_| is_healthy) } else { None };
-        let has_waited = wait_for_fetch(fetch).await;
+        let has_waited = is_healthy && wait_for_fetch(fetch).await;
         let verified = self.verify_with_current_keys(token);
         if verified.is_ok() || has_waited {
             return verified;
         }
+
         // The provider may have added the token's key since the last fetch.
         if !wait_for_fetch(self.start_fetch()).await {
             return verified;
@@ -113,11 +115,15 @@ impl Provider {
         let generation = state.generation;
         let error = state.error.clone();
         drop(state);
-        let why = match (keys, error) {
-            (Some(keys), _) if token.is_signed_by(&keys) => return Ok(generation),
-            (None, _) => bail!("oidc: authenticator not initialized"),
-            (_, Some(error)) => format!("fetching keys {error}"),
-            _ => "failed to verify id token signature".to_owned(),
+
+        let Some(keys) = keys else { bail!("oidc: authenticator not initialized") };
+        if token.is_signed_by(&keys) {
+            return Ok(generation);
+        }
+
+        let why = match error {
+            Some(error) => format!("fetching keys {error}"),
+            None => "failed to verify id token signature".to_owned(),
         };
         bail!("oidc: verify token: failed to verify signature: {why}")
     }
@@ -131,6 +137,7 @@ impl Provider {
             if replenished > now + FETCH_INTERVAL * FETCH_BURST {
                 return None;
             }
+
             state.replenished = Some(replenished);
             state.is_fetching = true;
             let mut tasks = self.tasks.lock();
@@ -160,6 +167,7 @@ impl Shared {
         // After a failure the provider is discovered again.
         let known = self.state.lock().jwks_uri.take();
         let result = self.fetch_keys(known).await;
+
         let mut state = self.state.lock();
         let issuer = self.location.issuer.as_str();
         let last_error = state.error.take();
@@ -174,6 +182,7 @@ impl Shared {
                 } else if is_changed || last_error.is_some() {
                     tracing::info!(issuer, keys = keys.len(), "fetched the keys of an OIDC provider");
                 }
+
                 if is_changed {
                     state.generation += 1;
                 }
@@ -188,6 +197,7 @@ impl Shared {
                 state.error = Some(error);
             }
         }
+
         state.checked = Some(Instant::now());
         state.is_fetching = false;
         self.fetched.send_replace(());
@@ -209,10 +219,11 @@ impl Shared {
         let Location { issuer, discovery_url, .. } = &self.location;
         let well_known =
             format!("{}/.well-known/openid-configuration", issuer.strip_suffix('/').unwrap_or(issuer));
-        let document =
-            self.get(if discovery_url.is_empty() { &well_known } else { discovery_url }, "").await?;
+        let url = if discovery_url.is_empty() { &well_known } else { discovery_url };
+        let body = self.get(url, "").await?;
         let document: Value =
-            serde_json::from_slice(&document).context("oidc: failed to decode provider discovery object")?;
+            serde_json::from_slice(&body).context("oidc: failed to decode provider discovery object")?;
+
         let found = document["issuer"].str_or_empty();
         if found != issuer {
             bail!(
@@ -227,12 +238,13 @@ impl Shared {
         let mut url = url.to_owned();
         for _ in 0..=MAX_REDIRECTS {
             let shown = url.split('?').next().unwrap_or_default().to_owned();
-            let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
-            let uri = uri.with_context(|| format!("{shown:?} is not an https URL"))?;
-            let origin = format!(
-                "https://{}",
-                uri.authority().map(|authority| authority.as_str()).unwrap_or_default()
-            );
+            let uri = match url.parse::<Uri>() {
+                Ok(uri) if uri.scheme_str() == Some("https") => uri,
+                _ => bail!("{shown:?} is not an https URL"),
+            };
+            let authority = uri.authority().map_or("", |authority| authority.as_str());
+            let origin = format!("https://{authority}");
+
             let mut request = Request::get(uri).header(ACCEPT, "application/json, */*");
             if !access_token.is_empty() {
                 request =
@@ -241,13 +253,15 @@ impl Shared {
             let request = request.body(Bytes::new())?;
             let response = self.client.send(request, MAX_DOCUMENT_BYTES, REQUEST_TIMEOUT).await;
             let (head, body) = response?.into_parts();
-            let target = head.headers.get(LOCATION).and_then(|target| target.to_str().ok());
-            url = match target.filter(|_| head.status.is_redirection()) {
-                Some(path) if path.starts_with('/') => format!("{origin}{path}"),
-                Some(target) => target.to_owned(),
-                None if head.status.is_success() => return Ok(body),
-                None => bail!("Get {shown:?}: {}", head.status),
+            if head.status.is_success() {
+                return Ok(body);
+            }
+
+            let target = match head.headers.get(LOCATION).map(HeaderValue::to_str) {
+                Some(Ok(target)) if head.status.is_redirection() => target,
+                _ => bail!("Get {shown:?}: {}", head.status),
             };
+            url = if target.starts_with('/') { format!("{origin}{target}") } else { target.to_owned() };
         }
         bail!("stopped after {MAX_REDIRECTS} redirects")
     }

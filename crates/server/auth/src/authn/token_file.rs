@@ -19,6 +19,7 @@ impl TokenFile {
             if record.trim_start().starts_with('#') {
                 continue;
             }
+
             let fields = split_csv_record(record).map_err(|why| anyhow!("line {line}: {why}"))?;
             let [token, name, uid, rest @ ..] = &fields[..] else {
                 let found = fields.len();
@@ -26,6 +27,7 @@ impl TokenFile {
                     "line {line}: must have at least 3 columns (token, user name, user uid), found {found}"
                 );
             };
+
             if token.trim().eq_ignore_ascii_case("token") {
                 tracing::warn!(
                     line,
@@ -37,6 +39,7 @@ impl TokenFile {
                 tracing::warn!(line, "skipped a line of the token file: its token or user name is empty");
                 continue;
             }
+
             if rest.iter().skip(1).any(|field| !field.is_empty()) {
                 tracing::warn!(
                     line,
@@ -46,8 +49,9 @@ impl TokenFile {
             if fields.iter().any(|field| field.trim() != field || field.contains(", ")) {
                 tracing::warn!(line, "spaces around commas in the token file are part of the values");
             }
-            let groups = rest.first().into_iter().flat_map(|groups| groups.split(','));
-            let groups = groups.filter(|group| !group.is_empty()).map(str::to_owned).collect();
+
+            let listed = rest.first().map_or("", String::as_str);
+            let groups = listed.split(',').filter(|group| !group.is_empty()).map(str::to_owned).collect();
             let user = User { name: name.clone(), uid: uid.clone(), groups, ..User::default() };
             if users.insert(digest(token.as_bytes()), Arc::new(user.with_authenticated_group())).is_some() {
                 tracing::warn!(line, "duplicate token in the token file; the last one counts");
@@ -67,6 +71,7 @@ fn split_csv_record(mut rest: &str) -> Result<Vec<String>, &'static str> {
     if rest.contains('\r') {
         return Err("lines must end with LF or CRLF");
     }
+
     let mut fields = Vec::new();
     loop {
         let mut field = String::new();
@@ -88,6 +93,7 @@ fn split_csv_record(mut rest: &str) -> Result<Vec<String>, &'static str> {
             field = part.to_owned();
             rest = after;
         }
+
         fields.push(field);
         if rest.is_empty() {
             return Ok(fields);

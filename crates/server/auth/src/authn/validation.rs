@@ -1,4 +1,5 @@
-//! Validates and compiles the parts of an AuthenticationConfiguration, with upstream's messages.
+//! Validates and compiles the parts of an AuthenticationConfiguration, with the messages of upstream's
+//! `ValidateAuthenticationConfiguration`.
 
 use api_machinery::field::{Errors, Path};
 use api_machinery::names::is_dns1123_subdomain;
@@ -25,10 +26,13 @@ pub fn compile_anonymous(config: &AnonymousConfig, errors: &mut Errors) -> Anony
         let shown = Value::from_iter(paths.iter().map(|path| json!({"Path": path})));
         errors.invalid(&at, shown, "enabled should be set to true when conditions are defined");
     }
-    match config.enabled {
-        false => Anonymous::Disabled,
-        true if paths.is_empty() => Anonymous::Everywhere,
-        true => Anonymous::Paths(paths),
+
+    if !config.enabled {
+        Anonymous::Disabled
+    } else if paths.is_empty() {
+        Anonymous::Everywhere
+    } else {
+        Anonymous::Paths(paths)
     }
 }
 
@@ -43,6 +47,7 @@ pub fn validate_issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'
     } else {
         validate_url(&issuer.url, &at.child("url"), errors);
     }
+
     if !issuer.discovery_url.is_empty() {
         let at = at.child("discoveryURL");
         let discovery = issuer.discovery_url.as_str();
@@ -51,6 +56,7 @@ pub fn validate_issuer(issuer: &IssuerConfig, disallowed: &[String], at: &Path<'
         }
         validate_url(discovery, &at, errors);
     }
+
     validate_audiences(issuer, at, errors);
     if let Err(why) = http_client::Client::new(issuer.certificate_authority.as_bytes()) {
         let why = format!("data does not contain any valid RSA or ECDSA certificates: {why}");
@@ -68,16 +74,20 @@ fn validate_url(text: &str, at: &Path<'_>, errors: &mut Errors) {
         text.split("//").nth(1).and_then(|rest| rest.split(['/', '?', '#']).next()).unwrap_or_default();
     let is_https = text.starts_with("https://");
     let is_valid = text.parse::<http::Uri>().is_ok_and(|url| url.host().is_some_and(|host| !host.is_empty()));
-    for (is_wrong, why) in [
-        (!is_https, "URL scheme must be https"),
-        (is_https && !is_valid, "must be a valid URL"),
-        (authority.contains('@'), "URL must not contain a username or password"),
-        (text.contains('?'), "URL must not contain a query"),
-        (text.contains('#'), "URL must not contain a fragment"),
-    ] {
-        if is_wrong {
-            errors.invalid(at, text, why);
-        }
+
+    if !is_https {
+        errors.invalid(at, text, "URL scheme must be https");
+    } else if !is_valid {
+        errors.invalid(at, text, "must be a valid URL");
+    }
+    if authority.contains('@') {
+        errors.invalid(at, text, "URL must not contain a username or password");
+    }
+    if text.contains('?') {
+        errors.invalid(at, text, "URL must not contain a query");
+    }
+    if text.contains('#') {
+        errors.invalid(at, text, "URL must not contain a fragment");
     }
 }
 
@@ -92,6 +102,7 @@ fn validate_audiences(issuer: &IssuerConfig, at: &Path<'_>, errors: &mut Errors)
             errors.duplicate(&list.index(index), audience.as_str());
         }
     }
+
     let at = at.child("audienceMatchPolicy");
     let policy = issuer.audience_match_policy.as_str();
     match (audiences.len(), policy) {
@@ -115,6 +126,7 @@ pub fn compile_mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Err
         &at.child("claimValidationRules"),
         errors,
     );
+
     let username = path.child("username");
     if mappings.username.claim.is_empty() && mappings.username.expression.is_empty() {
         errors.required(&username, EITHER);
@@ -123,6 +135,8 @@ pub fn compile_mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Err
     mapper.groups = compile_mapping(&mappings.groups, true, &path.child("groups"), errors);
     mapper.uid = compile_mapping(&mappings.uid, false, &path.child("uid"), errors);
     mapper.extra = compile_extra(&mappings.extra, &path.child("extra"), errors);
+
+    // Only `claim: email` checks `email_verified` by itself, so upstream's `validateClaimMappings` makes expressions do it.
     if let Source::Expression(name) = &mapper.username {
         let rules = mapper.claim_rules.iter().map(|rule| &rule.condition);
         let mut all = rules.chain(mapper.extra.iter().map(|(_, value)| value)).chain([&**name]);
@@ -130,6 +144,7 @@ pub fn compile_mapper(config: &JwtAuthenticator, at: &Path<'_>, errors: &mut Err
             errors.invalid(&username.child("expression"), name.source.as_str(), EMAIL_UNVERIFIED);
         }
     }
+
     mapper.user_rules =
         compile_user_rules(&config.user_validation_rules, &at.child("userValidationRules"), errors);
     mapper
@@ -161,11 +176,12 @@ fn compile_claim_rules(mapper: &mut ClaimMapper, rules: &[ClaimRule], list: &Pat
                 if earlier.iter().any(|rule| rule.expression == expression) {
                     errors.duplicate(&at.child("expression"), expression);
                 }
-                let condition =
+
+                let compiled =
                     Variable::claims().compile_condition(expression, &at.child("expression"), errors);
-                mapper
-                    .claim_rules
-                    .extend(condition.map(|condition| Rule { condition, message: message.clone() }));
+                if let Some(condition) = compiled {
+                    mapper.claim_rules.push(Rule { condition, message: message.clone() });
+                }
             }
             (claim, _) => errors.invalid(&at, claim, BOTH),
         }
@@ -177,6 +193,7 @@ fn compile_mapping(mapping: &Mapping, has_prefix: bool, at: &Path<'_>, errors: &
     if !has_prefix && mapping.prefix.is_some() {
         errors.forbidden(&prefix, "unknown field");
     }
+
     match (mapping.claim.as_str(), mapping.expression.as_str()) {
         ("", "") => Source::None,
         (claim, "") => {
@@ -190,8 +207,10 @@ fn compile_mapping(mapping: &Mapping, has_prefix: bool, at: &Path<'_>, errors: &
             if let Some(value) = &mapping.prefix {
                 errors.invalid(&prefix, value.as_str(), NOT_WITH_EXPRESSION);
             }
-            let compiled = Variable::claims().compile(expression, &at.child("expression"), errors);
-            compiled.map_or(Source::None, |expression| Source::Expression(Box::new(expression)))
+            match Variable::claims().compile(expression, &at.child("expression"), errors) {
+                Some(compiled) => Source::Expression(Box::new(compiled)),
+                None => Source::None,
+            }
         }
         _ => {
             errors.invalid(at, "", BOTH);
@@ -225,11 +244,11 @@ fn validate_extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
     if key.is_empty() {
         return errors.required(at, "");
     }
-    let Some((domain, path)) =
-        key.split_once('/').filter(|(domain, path)| !domain.is_empty() && !path.is_empty())
-    else {
+    let (domain, path) = key.split_once('/').unwrap_or_default();
+    if domain.is_empty() || path.is_empty() {
         return errors.invalid(at, key, "must be a domain-prefixed path (such as \"acme.io/foo\")");
-    };
+    }
+
     for why in is_dns1123_subdomain(domain) {
         errors.invalid(at, domain, why);
     }
@@ -240,6 +259,7 @@ fn validate_extra_key(key: &str, at: &Path<'_>, errors: &mut Errors) {
             r"Invalid path (regex used for validation is '[A-Za-z0-9/\-._~%!$&'()*+,;=:]+')",
         );
     }
+
     if key != key.to_lowercase() {
         errors.invalid(at, key, "must be lowercase");
     }

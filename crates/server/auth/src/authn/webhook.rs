@@ -13,7 +13,7 @@ use small_code::CollectBTree;
 use super::{Identity, intersection};
 use crate::cache::{Cache, digest};
 use crate::review_client::{ReviewClient, ReviewError, decode_field};
-use crate::user::User;
+use crate::user::{STRING_OVERHEAD_BYTES, User};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -52,15 +52,18 @@ impl TokenWebhook {
         if self.rejected.get(&key).is_some() {
             return Ok(None);
         }
+
         let status = self.client.review(key, &spec).await.map_err(without_response_body)?;
-        if let Some(identity) =
-            parse_identity(&status, api_audiences, requested_audiences).map_err(without_response_body)?
-        {
-            let size = identity.user.size()
-                + identity.audiences.iter().map(|audience| audience.len() + 48).sum::<usize>();
+        let identity =
+            parse_identity(&status, api_audiences, requested_audiences).map_err(without_response_body)?;
+        if let Some(identity) = identity {
+            let audience_bytes: usize =
+                identity.audiences.iter().map(|audience| audience.len() + STRING_OVERHEAD_BYTES).sum();
+            let size = identity.user.size() + audience_bytes;
             self.accepted.insert(key, identity.clone(), size, self.ttl);
             return Ok(Some(identity));
         }
+
         let reason: String = decode_field(&status, "error").map_err(without_response_body)?;
         if !reason.is_empty() {
             bail!(reason.replace(token, "[token]"));
@@ -91,6 +94,7 @@ fn parse_identity(
     if !decode_field::<bool>(status, "authenticated")? || audiences.is_empty() {
         return Ok(None);
     }
+
     let info = &status["user"];
     let extra: BTreeMap<String, Option<Vec<String>>> = decode_field(info, "extra")?;
     let user = User {

@@ -5,12 +5,14 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::Attributes;
+use crate::user::AUTHENTICATED;
 
 const VERSION: &str = "abac.authorization.kubernetes.io/v1beta1";
-const AUTHENTICATED: &str = "system:authenticated";
 
 /// The policies of a file.
-pub struct AbacPolicy(Vec<Policy>);
+pub struct AbacPolicy {
+    policies: Vec<Policy>,
+}
 
 /// Unknown fields are errors, since a misspelled `readonly` would grant writes.
 #[derive(Default, Deserialize)]
@@ -28,42 +30,33 @@ struct Policy {
 impl AbacPolicy {
     /// Parses a policy file. The error names the line.
     pub fn parse(text: &str) -> Result<AbacPolicy> {
-        let lines = (1..)
-            .zip(text.lines().map(str::trim))
-            .filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let policies =
-            lines.map(|(number, line)| Policy::parse(line).with_context(|| format!("line {number}")));
-        policies.collect::<Result<_, _>>().map(AbacPolicy)
+        let mut policies = Vec::new();
+        for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+            if !line.is_empty() && !line.starts_with('#') {
+                policies.push(Policy::parse(line).with_context(|| format!("line {number}"))?);
+            }
+        }
+        Ok(AbacPolicy { policies })
     }
 
     /// Whether a policy allows the request.
     pub fn allows(&self, request: &Attributes<'_>) -> bool {
         let is_read = matches!(request.verb, "get" | "list" | "watch");
-        self.0.iter().any(|policy| {
-            let prefix =
-                policy.non_resource_path.strip_suffix('*').map(|prefix| prefix.trim_end_matches('*'));
-            let is_covered = match request.path {
-                Some(path) => {
-                    policy.non_resource_path == path || prefix.is_some_and(|prefix| path.starts_with(prefix))
-                }
-                None => {
-                    covers(&policy.namespace, request.namespace)
-                        && covers(&policy.resource, request.resource)
-                        && covers(&policy.api_group, request.group)
-                }
-            };
-            is_covered && (is_read || !policy.readonly) && policy.applies_to(request.user, request.groups)
+        self.policies.iter().any(|policy| {
+            policy.covers_target(request)
+                && (is_read || !policy.readonly)
+                && policy.applies_to(request.user, request.groups)
         })
     }
 
     /// What a user may do in a namespace, as RBAC rules.
     pub fn rules(&self, user: &str, groups: &[String], namespace: &str) -> Vec<Value> {
         let mut rules = Vec::new();
-        for policy in self
-            .0
-            .iter()
-            .filter(|policy| policy.applies_to(user, groups) && covers(&policy.namespace, namespace))
-        {
+        for policy in &self.policies {
+            if !policy.applies_to(user, groups) || !covers(&policy.namespace, namespace) {
+                continue;
+            }
+
             let verbs: &[&str] = if policy.readonly { &["get", "list", "watch"] } else { &["*"] };
             if !policy.resource.is_empty() {
                 rules.push(
@@ -89,13 +82,26 @@ impl Policy {
         if object["apiVersion"] != VERSION || object["kind"] != "Policy" {
             bail!("expected apiVersion {VERSION} and kind Policy; unversioned policies are not supported");
         }
+
         let mut policy = Policy::deserialize(&object["spec"]).context("spec")?;
-        // As upstream, a wildcard does not include anonymous users.
+        // As in upstream's `Convert_v1beta1_Policy_To_abac_Policy`, a wildcard does not include anonymous users.
         if policy.user == "*" || policy.group == "*" {
             policy.user = String::new();
             policy.group = AUTHENTICATED.to_owned();
         }
         Ok(policy)
+    }
+
+    /// Whether the policy is for the request's resource or non-resource path.
+    fn covers_target(&self, request: &Attributes<'_>) -> bool {
+        let Some(path) = request.path else {
+            return covers(&self.namespace, request.namespace)
+                && covers(&self.resource, request.resource)
+                && covers(&self.api_group, request.group);
+        };
+
+        let pattern = &self.non_resource_path;
+        pattern == path || (pattern.ends_with('*') && path.starts_with(pattern.trim_end_matches('*')))
     }
 
     fn applies_to(&self, user: &str, groups: &[String]) -> bool {

@@ -35,6 +35,7 @@ impl Attributes<'_> {
             spec["nonResourceAttributes"] = json!({"path": path, "verb": self.verb});
             return spec;
         }
+
         let attributes = &mut spec["resourceAttributes"];
         for (name, value) in [
             ("namespace", self.namespace),
@@ -47,11 +48,13 @@ impl Attributes<'_> {
         ] {
             attributes[name] = value.into();
         }
+
         let selectors =
             [("fieldSelector", self.field_requirements()), ("labelSelector", self.label_requirements())];
-        for (name, requirements) in selectors.into_iter().filter(|(_, requirements)| !requirements.is_empty())
-        {
-            attributes[name]["requirements"] = requirements.into();
+        for (name, requirements) in selectors {
+            if !requirements.is_empty() {
+                attributes[name]["requirements"] = requirements.into();
+            }
         }
         spec
     }
@@ -59,27 +62,29 @@ impl Attributes<'_> {
     /// An invalid selector has no requirements, which can only make the request look broader.
     fn field_requirements(&self) -> Vec<Value> {
         let selector = FieldSelector::parse(self.field_selector).unwrap_or_default();
-        let terms = selector.terms().iter();
-        terms
-            .map(|term| {
-                requirement(&term.field, if term.negated { "NotIn" } else { "In" }, json!([term.value]))
-            })
-            .collect()
+        let mut requirements = Vec::new();
+        for term in selector.terms() {
+            let operator = if term.negated { "NotIn" } else { "In" };
+            requirements.push(requirement(&term.field, operator, json!([term.value])));
+        }
+        requirements
     }
 
     fn label_requirements(&self) -> Vec<Value> {
         let selector = LabelSelector::parse(self.label_selector).unwrap_or_default();
-        let converted = selector.requirements().iter().filter_map(|label| {
+        let mut requirements = Vec::new();
+        for label in selector.requirements() {
             let operator = match label.operator() {
                 Operator::Equals | Operator::DoubleEquals | Operator::In => "In",
                 Operator::NotEquals | Operator::NotIn => "NotIn",
                 Operator::Exists => "Exists",
                 Operator::DoesNotExist => "DoesNotExist",
-                Operator::GreaterThan | Operator::LessThan => return None,
+                // The API cannot express these, so upstream's `labelSelectorToAuthorizationAPI` leaves them out too.
+                Operator::GreaterThan | Operator::LessThan => continue,
             };
-            Some(requirement(label.key(), operator, label.values().iter().cloned().collect()))
-        });
-        converted.collect()
+            requirements.push(requirement(label.key(), operator, label.values().iter().cloned().collect()));
+        }
+        requirements
     }
 }
 
@@ -90,7 +95,11 @@ fn requirement(key: &str, operator: &str, values: Value) -> Value {
 /// Removes the empty fields that Go omits.
 pub(super) fn omit_empty(value: &mut Value) {
     match value {
-        Value::Array(items) => items.iter_mut().for_each(omit_empty),
+        Value::Array(items) => {
+            for item in items {
+                omit_empty(item);
+            }
+        }
         Value::Object(fields) => fields.retain(|name, field| {
             if name == "extra" {
                 return field.as_object().is_some_and(|extra| !extra.is_empty());

@@ -1,4 +1,4 @@
-//! Validates an AuthorizationConfiguration, with upstream's messages, and builds its chain.
+//! Validates an AuthorizationConfiguration, with the messages of upstream's `ValidateAuthorizationConfiguration`, and builds its chain.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,10 @@ use api_machinery::names::is_dns1123_subdomain;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{AbacPolicy, Link, MODES, Mode, WebhookAuthorizer, WebhookSettings};
+use super::{
+    AbacPolicy, DEFAULT_AUTHORIZED_TTL, DEFAULT_UNAUTHORIZED_TTL, Link, MODES, Mode, WebhookAuthorizer,
+    WebhookSettings,
+};
 use crate::expression::{Expression, Variable, list_schema, object_schema};
 use crate::file;
 
@@ -68,6 +71,7 @@ struct MatchCondition {
 pub fn parse(text: &str, abac: Option<&Arc<AbacPolicy>>, previous: Option<&[Link]>) -> Result<Vec<Link>> {
     let config: AuthorizationConfiguration = yaml::from_str(text)?;
     file::check_kind(&config.api_version, &config.kind, "AuthorizationConfiguration")?;
+
     let list = Path::new("authorizers");
     let mut errors = Errors::new();
     let mut webhooks = Vec::new();
@@ -77,14 +81,11 @@ pub fn parse(text: &str, abac: Option<&Arc<AbacPolicy>>, previous: Option<&[Link
         _ => {}
     }
     for (index, authorizer) in config.authorizers.iter().enumerate().take(MAX_AUTHORIZERS) {
-        webhooks.push(validate_authorizer(
-            authorizer,
-            &config.authorizers[..index],
-            &list.index(index),
-            &mut errors,
-        ));
+        let earlier = &config.authorizers[..index];
+        webhooks.push(validate_authorizer(authorizer, earlier, &list.index(index), &mut errors));
     }
     file::fail_on_errors(&errors, text)?;
+
     let mut links = Vec::new();
     for (authorizer, webhook) in config.authorizers.iter().zip(webhooks) {
         links.push(match webhook {
@@ -101,14 +102,13 @@ pub fn parse(text: &str, abac: Option<&Arc<AbacPolicy>>, previous: Option<&[Link
 /// A reload may change webhooks and the order, but not which of the other authorizers grant access.
 fn check_reload(previous: &[Link], links: &[Link]) -> Result<()> {
     for kind in ["ABAC", "AlwaysAllow", "Node", "RBAC"] {
-        match [previous, links].map(|chain| chain.iter().any(|link| link.kind == kind)) {
-            [true, false] => bail!("missing required types: [{kind}]"),
-            [false, true] => {
-                bail!(
-                    "authorizer type {kind} is not allowed if it was not enabled at initial server startup"
-                );
-            }
-            _ => {}
+        let was_enabled = previous.iter().any(|link| link.kind == kind);
+        let is_enabled = links.iter().any(|link| link.kind == kind);
+        if was_enabled && !is_enabled {
+            bail!("missing required types: [{kind}]");
+        }
+        if is_enabled && !was_enabled {
+            bail!("authorizer type {kind} is not allowed if it was not enabled at initial server startup");
         }
     }
     Ok(())
@@ -131,6 +131,7 @@ fn validate_authorizer(
         errors.duplicate(&at.child("type"), kind);
         return None;
     }
+
     let problems = is_dns1123_subdomain(name);
     let expected = kind.to_lowercase();
     if name.is_empty() {
@@ -146,6 +147,7 @@ fn validate_authorizer(
             format!("expected name {expected} for authorizer {kind} instead of {name}"),
         );
     }
+
     match (kind, &authorizer.webhook) {
         ("Webhook", Some(config)) => return Some(validate_webhook(name, config, at, errors)),
         ("Webhook", None) => errors.required(&at.child("webhook"), "required when type=Webhook"),
@@ -171,13 +173,18 @@ fn validate_webhook(
         Some(timeout) if timeout > MAX_TIMEOUT => errors.invalid(&path, config.timeout.as_str(), range),
         _ => {}
     }
-    let mut ttl = |text: &str, field: &str, is_cached: Option<bool>, default: u64| {
-        let ttl = parse_duration(text, "must be > 0s", &at.child(field), errors).filter(|ttl| !ttl.is_zero());
-        if is_cached == Some(false) { Duration::ZERO } else { ttl.unwrap_or(Duration::from_secs(default)) }
-    };
-    let authorized_ttl = ttl(&config.authorized_ttl, "authorizedTTL", config.cache_authorized_requests, 300);
-    let unauthorized_ttl =
-        ttl(&config.unauthorized_ttl, "unauthorizedTTL", config.cache_unauthorized_requests, 30);
+
+    let mut authorized_ttl =
+        parse_ttl(&config.authorized_ttl, DEFAULT_AUTHORIZED_TTL, &at.child("authorizedTTL"), errors);
+    if config.cache_authorized_requests == Some(false) {
+        authorized_ttl = Duration::ZERO;
+    }
+    let mut unauthorized_ttl =
+        parse_ttl(&config.unauthorized_ttl, DEFAULT_UNAUTHORIZED_TTL, &at.child("unauthorizedTTL"), errors);
+    if config.cache_unauthorized_requests == Some(false) {
+        unauthorized_ttl = Duration::ZERO;
+    }
+
     let version = &config.subject_access_review_version;
     validate_choice(version, &["v1", "v1beta1"], &at.child("subjectAccessReviewVersion"), errors);
     let path = at.child("matchConditionSubjectAccessReviewVersion");
@@ -188,8 +195,10 @@ fn validate_webhook(
         "" | "v1" => {}
         other => errors.not_supported(&path, other, &["v1"]),
     }
+
     validate_choice(&config.failure_policy, &["NoOpinion", "Deny"], &at.child("failurePolicy"), errors);
     validate_connection_info(&config.connection_info, &at.child("connectionInfo"), errors);
+
     WebhookSettings {
         name: name.to_owned(),
         kubeconfig: config.connection_info.kube_config_file.clone().into(),
@@ -210,6 +219,13 @@ fn validate_choice(value: &str, supported: &[&str], at: &Path<'_>, errors: &mut 
         errors.not_supported(at, value, supported);
     }
     supported.contains(&value)
+}
+
+fn parse_ttl(text: &str, default: Duration, at: &Path<'_>, errors: &mut Errors) -> Duration {
+    match parse_duration(text, "must be > 0s", at, errors) {
+        None | Some(Duration::ZERO) => default,
+        Some(ttl) => ttl,
+    }
 }
 
 /// Zero if the field is absent. `range` is the message for a negative value.
@@ -235,11 +251,17 @@ fn validate_connection_info(info: &ConnectionInfo, at: &Path<'_>, errors: &mut E
     if !validate_choice(&info.r#type, &["InClusterConfig", "KubeConfigFile"], &at.child("type"), errors) {
         return;
     }
+
     let at = at.child("kubeConfigFile");
     let path = info.kube_config_file.as_str();
+    if path.is_empty() {
+        return errors.required(&at, "");
+    }
+    if !path.starts_with('/') {
+        return errors.invalid(&at, path, "must be an absolute path");
+    }
+
     match offload::fs::metadata(path) {
-        _ if path.is_empty() => errors.required(&at, ""),
-        _ if !path.starts_with('/') => errors.invalid(&at, path, "must be an absolute path"),
         Err(error) => errors.invalid(&at, path, format!("error loading file: {error}")),
         Ok(found) if !found.is_file() => errors.invalid(&at, path, "must be a regular file"),
         Ok(_) => {}
@@ -257,6 +279,7 @@ fn compile_match_conditions(
         errors.too_many(list, conditions.len(), MAX_CONDITIONS);
         return compiled;
     }
+
     for (index, MatchCondition { expression }) in conditions.iter().enumerate() {
         let item = list.index(index);
         let at = item.child("expression");

@@ -8,6 +8,7 @@ mod tests;
 mod webhook;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use instrumentation::{API_SERVER, Counter, CounterSeries};
@@ -21,6 +22,8 @@ use crate::file::Reloading;
 
 /// The values of `--authorization-mode`, and the types of an AuthorizationConfiguration.
 pub(crate) const MODES: [&str; 6] = ["ABAC", "AlwaysAllow", "AlwaysDeny", "Node", "RBAC", "Webhook"];
+pub(crate) const DEFAULT_AUTHORIZED_TTL: Duration = Duration::from_secs(300);
+pub(crate) const DEFAULT_UNAUTHORIZED_TTL: Duration = Duration::from_secs(30);
 
 static DECISIONS: Counter<3> = Counter::new(
     &API_SERVER,
@@ -65,8 +68,11 @@ impl Link {
             Mode::Abac(_) => "ABAC",
             Mode::Webhook(_) => "Webhook",
         };
-        let name =
-            if let Mode::Webhook(webhook) = &mode { webhook.name().to_owned() } else { kind.to_lowercase() };
+        let name = match &mode {
+            Mode::Webhook(webhook) => webhook.name().to_owned(),
+            _ => kind.to_lowercase(),
+        };
+
         Link { mode, allowed: DECISIONS.with([kind, &name, "allowed"]), kind, name }
     }
 

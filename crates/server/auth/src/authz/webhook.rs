@@ -111,15 +111,18 @@ impl WebhookAuthorizer {
                 Ok(false) => Ok(WebhookDecision::default()),
                 Err(error) => Err(error),
             };
-            decision.unwrap_or_else(|error| {
-                let error = truncate_message(format!("{error:#}"));
-                if self.log_limit.allows() {
-                    tracing::error!(webhook = self.name(), error, "an authorization webhook failed");
-                }
-                let denied = self.settings.denies_on_failure;
-                WebhookDecision { denied, error: Some(error), ..WebhookDecision::default() }
-            })
+            decision.unwrap_or_else(|error| self.apply_failure_policy(&error))
         })
+    }
+
+    fn apply_failure_policy(&self, error: &anyhow::Error) -> WebhookDecision {
+        let error = truncate_message(format!("{error:#}"));
+        if self.log_limit.allows() {
+            tracing::error!(webhook = self.name(), error, "an authorization webhook failed");
+        }
+
+        let denied = self.settings.denies_on_failure;
+        WebhookDecision { denied, error: Some(error), ..WebhookDecision::default() }
     }
 
     /// A false condition overrides errors in others.
@@ -135,6 +138,7 @@ impl WebhookAuthorizer {
                 Err(error) => errors.push(format!("cel evaluation error: {error:#}")),
             }
         }
+
         if errors.is_empty() {
             return Ok(true);
         }
@@ -144,19 +148,24 @@ impl WebhookAuthorizer {
 
     async fn review(&self, mut spec: Value) -> Result<WebhookDecision, ReviewError> {
         omit_empty(&mut spec);
-        if let Some(fields) = spec.as_object_mut().filter(|_| self.settings.version == "v1beta1")
+        // v1beta1 has the singular as the JSON name of this field.
+        if self.settings.version == "v1beta1"
+            && let Some(fields) = spec.as_object_mut()
             && let Some(groups) = fields.remove("groups")
         {
             fields.insert("group".to_owned(), groups);
         }
+
         let key = digest(spec.to_string().as_bytes());
         if let Some(decision) = self.allowed.get(&key).or_else(|| self.not_allowed.get(&key)) {
             return Ok(decision);
         }
+
         let started = Instant::now();
         let result = self.client.review(key, &spec).await.and_then(|status| parse_decision(&status));
         self.record_metrics(result.as_ref().err(), started.elapsed());
         let decision = result?;
+
         let (cache, ttl) = if decision.allowed {
             (&self.allowed, self.settings.authorized_ttl)
         } else {
@@ -172,6 +181,7 @@ impl WebhookAuthorizer {
             Some(ReviewError::Call(error)) if error.is_timeout() => "timeout",
             Some(_) => "error",
         };
+
         EVALUATIONS.with([self.name(), result]).inc();
         DURATION.with([self.name(), result]).observe_duration(duration);
         if error.is_some() && !self.settings.denies_on_failure {
@@ -183,13 +193,13 @@ impl WebhookAuthorizer {
 fn parse_decision(status: &Value) -> Result<WebhookDecision, ReviewError> {
     let allowed: bool = decode_field(status, "allowed")?;
     let denied: bool = decode_field(status, "denied")?;
-    let both = "webhook subject access review returned both allow and deny response";
     let mut reason = truncate_message(decode_field(status, "reason")?);
     reason.shrink_to_fit();
-    Ok(WebhookDecision {
-        allowed: allowed && !denied,
-        denied,
-        reason,
-        error: (allowed && denied).then(|| both.to_owned()),
-    })
+
+    // Upstream's `WebhookAuthorizer.Authorize` treats a contradictory response as a denial with an error.
+    if allowed && denied {
+        let error = "webhook subject access review returned both allow and deny response".to_owned();
+        return Ok(WebhookDecision { allowed: false, denied, reason, error: Some(error) });
+    }
+    Ok(WebhookDecision { allowed, denied, reason, error: None })
 }

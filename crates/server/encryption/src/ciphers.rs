@@ -120,6 +120,7 @@ fn gcm(direction: Direction, key: &[u8], nonce: &[u8], context: &str, input: &[u
     let key = LessSafeKey::new(UnboundKey::new(algorithm, key).ok()?);
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
     let context = Aad::from(context.as_bytes());
+
     let mut output = input.to_vec();
     match direction {
         Direction::Encrypt => key.seal_in_place_append_tag(nonce, context, &mut output).ok()?,

@@ -66,12 +66,14 @@ impl ConfigFile {
         offload::fs::File::open(path)
             .and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes))
             .with_context(|| format!("cannot read {}", path.display()))?;
+
         if bytes.len() as u64 > MAX_FILE_BYTES {
             bail!("{} is larger than {MAX_FILE_BYTES} bytes", path.display());
         }
         if reload && !path.is_regular_file() {
             bail!("{} must be a regular file to be reloaded", path.display());
         }
+
         let configuration = Configuration::parse(&bytes).with_context(|| path.display().to_string())?;
         Ok(ConfigFile { path: path.to_owned(), reload, configuration })
     }
@@ -88,21 +90,27 @@ impl Configuration {
         if decoded.value.is_null() {
             bail!("the file is empty");
         }
-        parse_document(&Field { path: String::new(), value: &decoded.value }).map_err(
-            |InvalidField { path, problem }| {
-                // A missing field has the line of its parent.
-                let parents = path.rmatch_indices(['.', '[']).map(|(end, _)| &path[..end]);
-                let line = std::iter::once(&*path).chain(parents).find_map(|path| yaml::line_of(&text, path));
-                let path = if path.is_empty() { "the document" } else { &path };
-                anyhow!("line {}: {path}: {problem}", line.unwrap_or(1))
-            },
-        )
+
+        let root = Field { path: String::new(), value: &decoded.value };
+        parse_document(&root).map_err(|invalid| invalid.with_line(&text))
     }
 }
 
 struct InvalidField {
     path: String,
     problem: String,
+}
+
+impl InvalidField {
+    fn with_line(self, text: &str) -> anyhow::Error {
+        let InvalidField { path, problem } = self;
+        // A missing field has the line of its parent.
+        let parents = path.rmatch_indices(['.', '[']).map(|(end, _)| &path[..end]);
+        let line = std::iter::once(&*path).chain(parents).find_map(|path| yaml::line_of(text, path));
+
+        let subject = if path.is_empty() { "the document" } else { &path };
+        anyhow!("line {}: {subject}: {problem}", line.unwrap_or(1))
+    }
 }
 
 /// A value and its path in the document.
@@ -160,6 +168,7 @@ fn parse_document(root: &Field<'_>) -> Result<Configuration, InvalidField> {
         (_, KIND) => return Err(version.invalid(format!("must be {API_VERSION}"))),
         _ => return Err(kind.invalid(format!("must be {KIND}"))),
     }
+
     let mut configuration = Configuration::default();
     let mut plugins = BTreeSet::new();
     for entry in root.child("resources").required_list()? {
@@ -168,19 +177,12 @@ fn parse_document(root: &Field<'_>) -> Result<Configuration, InvalidField> {
         for field in entry.child("providers").required_list()? {
             providers.extend(parse_provider(&field, &mut plugins)?);
         }
+
         let mut listed: Vec<(&str, &str)> = Vec::new();
         for field in entry.child("resources").required_list()? {
             let (group, resource) = parse_resource(&field, &listed)?;
             listed.push((group, resource));
-            for wildcard in [group, "*"] {
-                if configuration.rules.contains_key(&(wildcard.to_owned(), "*".to_owned())) {
-                    let name = field.required_string()?;
-                    let earlier = format!("*.{wildcard}");
-                    return Err(
-                        field.invalid(format!("resource {name:?} is masked by earlier rule {earlier:?}"))
-                    );
-                }
-            }
+            check_not_masked(&field, group, &configuration)?;
             let rule = configuration.rules.entry((group.to_owned(), resource.to_owned())).or_default();
             rule.extend(providers.iter().cloned());
         }
@@ -188,7 +190,21 @@ fn parse_document(root: &Field<'_>) -> Result<Configuration, InvalidField> {
     Ok(configuration)
 }
 
-/// The group and the resource of a name that follows `earlier` in its list.
+/// Earlier rules take precedence, so one that follows a wildcard for its group would never apply. Upstream refuses that in
+/// `getTransformerOverridesAndKMSPluginProbes`.
+fn check_not_masked(field: &Field<'_>, group: &str, earlier: &Configuration) -> Result<(), InvalidField> {
+    for wildcard in [group, "*"] {
+        if earlier.rules.contains_key(&(wildcard.to_owned(), "*".to_owned())) {
+            let name = field.required_string()?;
+            let rule = format!("*.{wildcard}");
+            return Err(field.invalid(format!("resource {name:?} is masked by earlier rule {rule:?}")));
+        }
+    }
+    Ok(())
+}
+
+/// The group and the resource of a name that follows `earlier` in its list. The rules are those of upstream's
+/// `validateResourceNames` and `validateResourceOverlap`.
 fn parse_resource<'a>(
     field: &Field<'a>,
     earlier: &[(&str, &str)],
@@ -198,6 +214,7 @@ fn parse_resource<'a>(
     let overlaps = |(other_group, other): &(&str, &str)| {
         [group, *other_group].contains(&"*") || (group == *other_group && [resource, *other].contains(&"*"))
     };
+
     let problem = match (group, resource) {
         _ if name.to_lowercase() != name => "resource name should not contain capital letters",
         _ if name == "*" => {
@@ -238,6 +255,7 @@ fn parse_provider(
             "more than one provider specified in a single element, should split into different list elements",
         ));
     }
+
     let field = field.child(name);
     let algorithm = match name {
         "identity" => return field.allow_only(&[]).map(|()| vec![ProviderConfig::Identity]),
@@ -246,6 +264,7 @@ fn parse_provider(
         "aescbc" => Algorithm::AesCbc,
         _ => Algorithm::Secretbox,
     };
+
     field.allow_only(&["keys"])?;
     field.child("keys").required_list()?.iter().map(|field| parse_key(field, algorithm)).collect()
 }
@@ -254,8 +273,9 @@ fn parse_key(field: &Field<'_>, algorithm: Algorithm) -> Result<ProviderConfig, 
     field.allow_only(&["name", "secret"])?;
     let name = field.child("name").required_string()?.to_owned();
     let encoded = field.child("secret");
-    let secret = STANDARD.decode(encoded.required_string()?.replace(['\r', '\n'], ""));
-    let secret = secret.map_err(|_| encoded.invalid("secrets must be base64 encoded"))?;
+    let base64 = encoded.required_string()?.replace(['\r', '\n'], "");
+    let secret = STANDARD.decode(base64).map_err(|_| encoded.invalid("secrets must be base64 encoded"))?;
+
     let length = secret.len();
     let expected = algorithm.key_lengths();
     if !expected.contains(&length) {
@@ -270,6 +290,7 @@ fn parse_kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsCon
     field.allow_only(&["apiVersion", "name", "cachesize", "endpoint", "timeout"])?;
     let [version, name, cache, endpoint, timeout] =
         ["apiVersion", "name", "cachesize", "endpoint", "timeout"].map(|name| field.child(name));
+
     if version.value.is_null() || version.value == "v1" {
         return Err(version.invalid(
             "KMS v1 (the default) is not supported; use a KMS v2 plugin and set apiVersion: v2, and rewrite the objects \
@@ -282,6 +303,7 @@ fn parse_kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsCon
     if !cache.value.is_null() {
         return Err(cache.invalid("cachesize is not supported in v2"));
     }
+
     let text = name.required_string()?;
     if text.contains(':') {
         return Err(name.invalid(format!("invalid KMS provider name {text:?}, must not contain ':'")));
@@ -289,19 +311,35 @@ fn parse_kms(field: &Field<'_>, plugins: &mut BTreeSet<String>) -> Result<KmsCon
     if !plugins.insert(text.to_owned()) {
         return Err(name.invalid(format!("duplicate KMS provider name {text:?}, names must be unique")));
     }
-    let path =
-        endpoint.required_string()?.strip_prefix("unix:").map(|path| path.strip_prefix("//").unwrap_or(path));
-    let path = path.filter(|path| path.starts_with('/'));
-    let path = path.ok_or_else(|| endpoint.invalid("must be unix:///PATH, only unix is supported"))?;
+
+    Ok(KmsConfig {
+        name: text.to_owned(),
+        socket: parse_kms_endpoint(&endpoint)?,
+        timeout: parse_kms_timeout(&timeout)?,
+    })
+}
+
+fn parse_kms_endpoint(field: &Field<'_>) -> Result<PathBuf, InvalidField> {
+    let after_scheme = field.required_string()?.strip_prefix("unix:").unwrap_or_default();
+    let path = after_scheme.strip_prefix("//").unwrap_or(after_scheme);
+    if !path.starts_with('/') {
+        return Err(field.invalid("must be unix:///PATH, only unix is supported"));
+    }
+
     // `unix:///@NAME` is an abstract socket.
-    let socket = path.strip_prefix("/@").map_or_else(|| path.to_owned(), |name| format!("\0{name}")).into();
-    let is_valid = |time: &Duration| !time.is_zero() && *time <= MAX_KMS_TIMEOUT;
-    let timeout = match timeout.value {
-        Value::Null => DEFAULT_KMS_TIMEOUT,
-        _ => parse_setting(timeout.required_string()?)
-            .ok()
-            .filter(is_valid)
-            .ok_or_else(|| timeout.invalid("timeout should be a positive value of at most 1h, such as 3s"))?,
-    };
-    Ok(KmsConfig { name: text.to_owned(), socket, timeout })
+    match path.strip_prefix("/@") {
+        Some(name) => Ok(format!("\0{name}").into()),
+        None => Ok(path.into()),
+    }
+}
+
+fn parse_kms_timeout(field: &Field<'_>) -> Result<Duration, InvalidField> {
+    if field.value.is_null() {
+        return Ok(DEFAULT_KMS_TIMEOUT);
+    }
+
+    match parse_setting(field.required_string()?) {
+        Ok(timeout) if !timeout.is_zero() && timeout <= MAX_KMS_TIMEOUT => Ok(timeout),
+        _ => Err(field.invalid("timeout should be a positive value of at most 1h, such as 3s")),
+    }
 }

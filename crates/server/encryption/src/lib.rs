@@ -1,4 +1,4 @@
-//! Encryption at rest by an [EncryptionConfiguration], in the same bytes as the stock API server writes.
+//! Encryption at rest by an [EncryptionConfiguration], in the same bytes as upstream's API server writes.
 //!
 //! `options` has the flags and `config` reads the file. `providers` selects a key of `ciphers` or a plugin of `kms` for each
 //! value, and `store` applies that to all reads and writes of another store.

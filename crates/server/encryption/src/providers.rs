@@ -15,12 +15,22 @@ use crate::kms::{self, Plugin};
 #[derive(Default)]
 pub struct Providers {
     pub configuration: Configuration,
-    rules: Vec<((String, String), Chain)>,
+    rules: Vec<Rule>,
     pub plugins: Vec<Arc<Plugin>>,
 }
 
-/// The providers of one resource; never empty.
-pub struct Chain(Vec<Provider>);
+/// The group and the resource may each be `*`.
+struct Rule {
+    group: String,
+    resource: String,
+    chain: Chain,
+}
+
+/// The providers of one resource.
+pub struct Chain {
+    /// Never empty.
+    providers: Vec<Provider>,
+}
 
 struct Provider {
     /// The first bytes of its values. Empty for `identity`.
@@ -37,17 +47,26 @@ enum Method {
 impl Providers {
     /// Unchanged plugins of `previous` are kept with their seeds. `failed` is notified when a plugin becomes unreachable.
     pub fn new(configuration: Configuration, previous: &Providers, failed: &Arc<Notify>) -> Providers {
-        let mut plugins: Vec<Arc<Plugin>> = Vec::new();
-        let mut plugin = |config: &KmsConfig| {
-            let find = |among: &[Arc<Plugin>]| among.iter().find(|plugin| plugin.config == *config).cloned();
-            find(&plugins).unwrap_or_else(|| {
-                let new = || Arc::new(Plugin::new(config.clone(), failed.clone()));
-                let plugin = find(&previous.plugins).unwrap_or_else(new);
-                plugins.push(plugin.clone());
-                plugin
-            })
-        };
-        let mut provider = |config: &ProviderConfig| match config {
+        let mut new = Providers::default();
+        for ((group, resource), configs) in &configuration.rules {
+            let providers =
+                configs.iter().map(|config| new.build_provider(config, previous, failed)).collect();
+            new.rules.push(Rule {
+                group: group.clone(),
+                resource: resource.clone(),
+                chain: Chain { providers },
+            });
+        }
+        Providers { configuration, ..new }
+    }
+
+    fn build_provider(
+        &mut self,
+        config: &ProviderConfig,
+        previous: &Providers,
+        failed: &Arc<Notify>,
+    ) -> Provider {
+        match config {
             ProviderConfig::Identity => Provider { prefix: String::new(), method: Method::Identity },
             ProviderConfig::Key { algorithm, name, secret } => Provider {
                 prefix: format!("{}{name}:", algorithm.prefix()),
@@ -55,24 +74,51 @@ impl Providers {
             },
             ProviderConfig::Kms(config) => Provider {
                 prefix: format!("{}{}:", kms::PREFIX, config.name),
-                method: Method::Kms(plugin(config)),
+                method: Method::Kms(self.ensure_plugin(config, previous, failed)),
             },
-        };
-        let mut rules = Vec::new();
-        for (resource, configs) in &configuration.rules {
-            rules.push((resource.clone(), Chain(configs.iter().map(&mut provider).collect())));
         }
-        Providers { configuration, rules, plugins }
+    }
+
+    fn ensure_plugin(
+        &mut self,
+        config: &KmsConfig,
+        previous: &Providers,
+        failed: &Arc<Notify>,
+    ) -> Arc<Plugin> {
+        if let Some(plugin) = self.find_plugin(config) {
+            return plugin;
+        }
+
+        let plugin = match previous.find_plugin(config) {
+            Some(unchanged) => unchanged,
+            None => Arc::new(Plugin::new(config.clone(), failed.clone())),
+        };
+        self.plugins.push(plugin.clone());
+        plugin
+    }
+
+    fn find_plugin(&self, config: &KmsConfig) -> Option<Arc<Plugin>> {
+        self.plugins.iter().find(|plugin| plugin.config == *config).cloned()
+    }
+
+    pub fn healthy_plugin_count(&self) -> usize {
+        self.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
     }
 
     pub fn is_empty(&self) -> bool {
         self.rules.is_empty()
     }
 
-    /// The providers of the most specific rule for a resource.
+    /// The providers of the most specific rule for a resource, in the order of upstream's `transformerFromOverrides`.
     pub fn chain_for(&self, group: &str, resource: &str) -> Option<&Chain> {
-        let find = |wanted: (&str, &str)| self.rules.iter().find(|(name, _)| (&*name.0, &*name.1) == wanted);
-        [(group, resource), (group, "*"), ("*", "*")].into_iter().find_map(find).map(|(_, chain)| chain)
+        for (group, resource) in [(group, resource), (group, "*"), ("*", "*")] {
+            if let Some(rule) =
+                self.rules.iter().find(|rule| rule.group == group && rule.resource == resource)
+            {
+                return Some(&rule.chain);
+            }
+        }
+        None
     }
 
     /// The key that each plugin encrypts with.
@@ -100,14 +146,18 @@ impl Provider {
 }
 
 impl Chain {
+    fn writer(&self) -> &Provider {
+        &self.providers[0]
+    }
+
     /// Whether new values are encrypted.
     pub fn encrypts(&self) -> bool {
-        !self.0[0].prefix.is_empty()
+        !self.writer().prefix.is_empty()
     }
 
     /// Whether values that no provider has encrypted may be read.
     pub fn has_identity(&self) -> bool {
-        self.0.iter().any(|provider| provider.prefix.is_empty())
+        self.providers.iter().any(|provider| provider.prefix.is_empty())
     }
 
     /// The metric label of the provider that a stored value names.
@@ -117,12 +167,12 @@ impl Chain {
 
     /// The metric label of the provider that encrypts.
     pub fn write_label(&self) -> &str {
-        self.0[0].label()
+        self.writer().label()
     }
 
     /// The stored form of a value. `context` is its key in etcd.
     pub fn encrypt(&self, context: &str, value: &Bytes, random: &Random) -> Result<Bytes> {
-        let Provider { prefix, method } = &self.0[0];
+        let Provider { prefix, method } = self.writer();
         let encrypted = match method {
             Method::Identity => return Ok(value.clone()),
             Method::Key { algorithm, key } => algorithm.encrypt(key, context, value, random)?,
@@ -135,7 +185,7 @@ impl Chain {
         let matches = move |(_, provider): &(usize, &Provider)| {
             !provider.prefix.is_empty() && stored.starts_with(provider.prefix.as_bytes())
         };
-        self.0.iter().enumerate().filter(matches).collect::<Vec<_>>().into_iter()
+        self.providers.iter().enumerate().filter(matches).collect::<Vec<_>>().into_iter()
     }
 
     /// Decrypts a value that begins with [`PROVIDER_PREFIX`]. Several keys may have its name; all are tried.
@@ -151,6 +201,7 @@ impl Chain {
                     .context("it does not decrypt with the key of its name"),
                 Method::Kms(plugin) => plugin.decrypt(context, encrypted).await,
             };
+
             match outcome {
                 Ok(Decrypted { value, is_stale }) => {
                     return Ok(Decrypted { value, is_stale: is_stale || position > 0 });
@@ -168,6 +219,7 @@ pub fn unknown_provider_error(stored: &[u8]) -> anyhow::Error {
     let parts: Vec<String> =
         header.split(|byte| *byte == b':').take(3).map(|part| part.escape_ascii().to_string()).collect();
     let name = parts.join(":");
+
     if name.starts_with("kms:v1:") {
         return anyhow!("it is encrypted at rest with {name}, and KMS v1 is not supported");
     }

@@ -47,7 +47,7 @@ pub struct KeyLayout {
     pub etcd_prefix: String,
     /// The prefixes under which the underlying store encrypts and authenticates values itself.
     pub self_encrypted: Vec<String>,
-    /// Converts a decrypted value, which a stock API server may have written.
+    /// Converts a decrypted value, which upstream's API server may have written.
     pub translate: Translate,
 }
 
@@ -57,13 +57,17 @@ impl KeyLayout {
         if key.starts_with(DATA_KEYS_PREFIX) {
             return Some(("", "secrets"));
         }
+
         let below = key.strip_prefix(REGISTRY)?;
         let mut prefixes = below.match_indices('/').take(2).map(|(slash, _)| &key[..=REGISTRY.len() + slash]);
         if let Some((group, resource)) = prefixes.find_map(|prefix| self.resources.get(prefix)) {
             return Some((group, resource));
         }
+
+        // A custom resource is stored below its group, which always has a dot.
         let (group, rest) = below.split_once('/')?;
-        group.contains('.').then_some((group, rest.split_once('/')?.0))
+        let (resource, _) = rest.split_once('/')?;
+        if group.contains('.') { Some((group, resource)) } else { None }
     }
 
     fn authenticated_data<'a>(&self, key: &'a str) -> Cow<'a, str> {
@@ -107,6 +111,18 @@ struct Shared {
     random: Random,
 }
 
+#[derive(PartialEq)]
+enum Reload {
+    Applied,
+    Unchanged,
+}
+
+#[derive(PartialEq)]
+enum Recovery {
+    Done,
+    StillUnreadable,
+}
+
 impl EncryptedStore {
     /// Wraps a store. Without a file nothing is encrypted, and encrypted values are unreadable.
     pub async fn open(store: Arc<dyn Store>, layout: KeyLayout, file: Option<ConfigFile>) -> EncryptedStore {
@@ -122,6 +138,7 @@ impl EncryptedStore {
             wake,
             random: store::system_random(),
         });
+
         let deadline = Instant::now() + STARTUP_TIMEOUT;
         let mut backoff = Backoff::from_millis(100, 500);
         while shared.probe_plugins(&providers).await.is_err() && Instant::now() < deadline {
@@ -130,8 +147,11 @@ impl EncryptedStore {
         if !providers.is_empty() {
             shared.refresh_data_keys(&providers).await;
         }
+
         let mut maintenance = JoinSet::new();
-        if let Some(file) = file.filter(|_| shared.is_dynamic) {
+        if shared.is_dynamic
+            && let Some(file) = file
+        {
             maintenance.spawn_boxed(shared.clone().maintain(file));
         }
         EncryptedStore { shared, _maintenance: maintenance }
@@ -147,7 +167,8 @@ impl Shared {
         if providers.is_empty() {
             return None;
         }
-        self.layout.resource(key).and_then(|(group, resource)| providers.chain_for(group, resource))
+        let (group, resource) = self.layout.resource(key)?;
+        providers.chain_for(group, resource)
     }
 
     /// Replaces a stored value by its plaintext, or by a marker.
@@ -155,6 +176,7 @@ impl Shared {
         if !value.starts_with(PROVIDER_PREFIX) && self.chain(providers, key).is_none() {
             return;
         }
+
         // Boxed, so that reads of other values do not carry the state of a gRPC call.
         *value = match Box::pin(self.decrypt(providers, key, value)).await {
             Ok(decrypted) => decrypted.value,
@@ -172,14 +194,16 @@ impl Shared {
         let layout = &self.layout;
         let chain = self.chain(providers, key);
         if !stored.starts_with(PROVIDER_PREFIX) {
-            let Some(chain) = chain.filter(|_| unreadable::reason(stored).is_none()) else {
-                return Ok(Decrypted { value: stored.clone(), is_stale: false });
+            let chain = match chain {
+                Some(chain) if unreadable::reason(stored).is_none() => chain,
+                _ => return Ok(Decrypted { value: stored.clone(), is_stale: false }),
             };
             if chain.has_identity() || layout.self_encrypted.iter().any(|prefix| key.starts_with(prefix)) {
                 return Ok(Decrypted { value: stored.clone(), is_stale: chain.encrypts() });
             }
             bail!("it is not encrypted, and its resource has no identity provider");
         }
+
         let chain = chain.ok_or_else(|| unknown_provider_error(stored))?;
         let context = layout.authenticated_data(key);
         let mut decrypted = chain.decrypt(&context, stored).await;
@@ -192,6 +216,7 @@ impl Shared {
             decrypted = Ok(moved);
         }
         layout.record_transformation(key, "from_storage", chain.label(stored), decrypted.is_ok());
+
         let Decrypted { value, is_stale } = decrypted?;
         let value = (layout.translate)(key, value).map_err(anyhow::Error::msg)?;
         Ok(Decrypted { value, is_stale })
@@ -213,9 +238,6 @@ impl Shared {
         let mut next_recovery = Instant::now();
         let mut reload_error = None;
         loop {
-            let healthy_plugins = |providers: &Providers| {
-                providers.plugins.iter().filter(|plugin| plugin.failure().is_none()).count()
-            };
             let is_idle = !file.reload
                 && self.providers().failure_message().is_none()
                 && self.undecrypted.lock().is_empty();
@@ -223,13 +245,14 @@ impl Shared {
                 () = tokio::time::sleep(if is_idle { PROBE_INTERVAL } else { CHECK_INTERVAL }) => {}
                 () = self.wake.notified() => {}
             }
+
             let mut has_changed = false;
             if file.reload {
                 // Errors are compared as text, so that each is logged once.
                 let reloaded = self.reload(&file).await.map_err(|error| format!("{error:#}"));
-                has_changed = reloaded == Ok(true);
-                if let Some(error) =
-                    reloaded.as_ref().err().filter(|error| Some(*error) != reload_error.as_ref())
+                has_changed = reloaded == Ok(Reload::Applied);
+                if let Err(error) = &reloaded
+                    && Some(error) != reload_error.as_ref()
                 {
                     tracing::error!(
                         error,
@@ -239,8 +262,9 @@ impl Shared {
                 }
                 reload_error = reloaded.err();
             }
+
             let providers = self.providers();
-            let before = healthy_plugins(&providers);
+            let healthy_before = providers.healthy_plugin_count();
             let key_ids = providers.key_ids();
             if let Err(error) = self.probe_plugins(&providers).await {
                 tracing::debug!(error = error.to_string(), "KMS plugins are unhealthy");
@@ -248,7 +272,11 @@ impl Shared {
             if has_changed || providers.key_ids() != key_ids {
                 self.refresh_data_keys(&providers).await;
             }
-            if has_changed || healthy_plugins(&providers) > before || self.undecrypted.lock().is_empty() {
+
+            if has_changed
+                || providers.healthy_plugin_count() > healthy_before
+                || self.undecrypted.lock().is_empty()
+            {
                 backoff.reset();
             } else if Instant::now() < next_recovery {
                 continue;
@@ -259,12 +287,13 @@ impl Shared {
     }
 
     /// Applies the file if it has changed. As upstream, it is refused while a plugin that it adds is unhealthy.
-    async fn reload(&self, file: &ConfigFile) -> Result<bool> {
+    async fn reload(&self, file: &ConfigFile) -> Result<Reload> {
         let configuration = ConfigFile::read(&file.path, true)?.configuration;
         let current = self.providers();
         if configuration == current.configuration {
-            return Ok(false);
+            return Ok(Reload::Unchanged);
         }
+
         let providers = Providers::new(configuration, &current, &self.wake);
         for plugin in &providers.plugins {
             if !current.plugins.iter().any(|known| Arc::ptr_eq(known, plugin)) {
@@ -274,35 +303,35 @@ impl Shared {
                 }
             }
         }
+
         *self.providers.lock() = Arc::new(providers);
         tracing::info!(file = %file.path.display(), "reloaded the encryption configuration");
         metrics::record_reload(true);
-        Ok(true)
+        Ok(Reload::Applied)
     }
 
     /// Encrypts stale data keys again. They are not objects, so users cannot rewrite them before they remove an old key.
     async fn refresh_data_keys(&self, providers: &Providers) {
-        let refresh = async {
-            for Item { key, value, mod_revision } in
-                self.store.list(DATA_KEYS_PREFIX, ListOptions::default()).await?.items
-            {
-                if let Some(chain) = self.chain(providers, &key)
-                    && let Ok(Decrypted { value, is_stale: true }) =
-                        self.decrypt(providers, &key, &value).await
-                {
-                    let value = chain
-                        .encrypt(&key, &value, &self.random)
-                        .map_err(|error| StoreError::Encryption(format!("{error:#}")))?;
-                    let txn =
-                        Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key, value);
-                    self.store.commit(txn).await?;
-                }
-            }
-            Ok::<(), StoreError>(())
-        };
-        if let Err(error) = refresh.await {
+        if let Err(error) = self.rewrite_stale_data_keys(providers).await {
             tracing::warn!(%error, "failed to encrypt the key of the history again; keep the old key until a restart");
         }
+    }
+
+    async fn rewrite_stale_data_keys(&self, providers: &Providers) -> Result<(), StoreError> {
+        let listing = self.store.list(DATA_KEYS_PREFIX, ListOptions::default()).await?;
+        for Item { key, value: stored, mod_revision } in listing.items {
+            let Some(chain) = self.chain(providers, &key) else { continue };
+            let Ok(Decrypted { value, is_stale: true }) = self.decrypt(providers, &key, &stored).await else {
+                continue;
+            };
+
+            let encrypted = chain
+                .encrypt(&key, &value, &self.random)
+                .map_err(|error| StoreError::Encryption(format!("{error:#}")))?;
+            let txn = Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key, encrypted);
+            self.store.commit(txn).await?;
+        }
+        Ok(())
     }
 
     /// Stores the values again that were unreadable and now decrypt.
@@ -310,7 +339,7 @@ impl Shared {
         let mut keys = std::mem::take(&mut *self.undecrypted.lock()).into_iter();
         for key in keys.by_ref() {
             let outcome = self.republish(providers, &key).await;
-            if outcome != Ok(true) {
+            if outcome != Ok(Recovery::Done) {
                 self.undecrypted.lock().insert(key);
             }
             if let Err(error) = outcome {
@@ -321,16 +350,17 @@ impl Shared {
         self.undecrypted.lock().extend(keys);
     }
 
-    /// Returns false if the value is still unreadable.
-    async fn republish(&self, providers: &Providers, key: &Arc<str>) -> Result<bool, StoreError> {
+    async fn republish(&self, providers: &Providers, key: &Arc<str>) -> Result<Recovery, StoreError> {
         let stored = self.store.get(key).await?.filter(|item| unreadable::reason(&item.value).is_none());
-        let Some(Item { value, mod_revision, .. }) = stored else { return Ok(true) };
+        let Some(Item { value, mod_revision, .. }) = stored else { return Ok(Recovery::Done) };
         if self.decrypt(providers, key, &value).await.is_err() {
-            return Ok(false);
+            return Ok(Recovery::StillUnreadable);
         }
+
         // After a conflict, the other write has published the object.
         let txn = Txn::new().when(key.clone(), Compare::ModRevision(mod_revision)).put(key.clone(), value);
-        self.store.commit(txn).await.map(|_| true)
+        self.store.commit(txn).await?;
+        Ok(Recovery::Done)
     }
 }
 
@@ -375,6 +405,7 @@ impl Store for EncryptedStore {
                     .map_err(|error| StoreError::Encryption(format!("cannot encrypt: {error:#}")))?;
             }
         }
+
         let mut outcome = shared.store.commit(txn).await?;
         if let Outcome::Conflict { current: Some(item), .. } = &mut outcome {
             shared.decrypt_in_place(&providers, &item.key, &mut item.value).await;
@@ -429,7 +460,13 @@ impl Store for EncryptedStore {
     }
 
     fn encryption_health(&self) -> Option<Result<(), String>> {
-        self.shared.is_dynamic.then(|| self.shared.providers().failure_message().map_or(Ok(()), Err))
+        if !self.shared.is_dynamic {
+            return None;
+        }
+        match self.shared.providers().failure_message() {
+            Some(message) => Some(Err(message)),
+            None => Some(Ok(())),
+        }
     }
 
     async fn set_keys(&self, keys: &[EncryptionKey]) -> Result<(), StoreError> {

@@ -116,8 +116,10 @@ impl Plugin {
         {
             return;
         }
+
         let name = &self.config.name;
         let failure = self.confirm_key(random).await.err().map(|error| format!("{error:#}"));
+
         let mut state = self.state.lock();
         match (&failure, &state.failure) {
             (Some(error), None) => tracing::error!(name, error, "the KMS plugin is unhealthy"),
@@ -131,6 +133,7 @@ impl Plugin {
         state.probed = Some(Instant::now());
     }
 
+    /// Like upstream's `isKMSv2ProviderHealthyAndMaybeRotateDEK`, creates a new seed only when the plugin's key ID changes.
     async fn confirm_key(&self, random: &Random) -> Result<()> {
         let status: StatusResponse = self.call(STATUS, ()).await?;
         if status.healthz != "ok" {
@@ -139,13 +142,15 @@ impl Plugin {
         if !["v2", "v2beta1"].contains(&&*status.version) {
             bail!("expected KMSv2 API version v2, got {:?}", sanitize_message(&status.version));
         }
+
         let expires = Instant::now() + WRITE_TTL;
-        if let Some(writer) =
-            self.state.lock().writer.as_mut().filter(|writer| writer.encrypted.key_id == status.key_id)
+        if let Some(writer) = &mut self.state.lock().writer
+            && writer.encrypted.key_id == status.key_id
         {
             writer.expires = expires;
             return Ok(());
         }
+
         let mut seed = vec![0; SEED_BYTES];
         random(&mut seed)?;
         let request = EncryptRequest { plaintext: seed.clone(), uid: self.entropy.uuid() };
@@ -154,6 +159,7 @@ impl Plugin {
         if encrypted.key_id != status.key_id {
             bail!("Encrypt returned another key ID than Status");
         }
+
         let seed = Seed::from(seed);
         let mut state = self.state.lock();
         state.cache_seed(encrypted.clone(), Ok(seed.clone()));
@@ -169,6 +175,7 @@ impl Plugin {
         let began = Instant::now();
         let response = self.connection.unary(method, request, self.config.timeout).await;
         metrics::record_kms_call(&self.config.name, method, response.as_ref().err(), began.elapsed());
+
         self.state.lock().is_unreachable =
             matches!(response, Err(grpc::Error::Unavailable(_) | grpc::Error::Deadline(_)));
         response.map_err(|error| CallError::Failed(sanitize_message(&error.to_string())))
@@ -177,13 +184,16 @@ impl Plugin {
     /// Encrypts a value with the current seed.
     pub fn encrypt(&self, context: &str, value: &[u8], random: &Random) -> Result<Vec<u8>> {
         let writer = self.state.lock().writer.clone().filter(|writer| Instant::now() < writer.expires);
-        let WriteSeed { seed, encrypted, .. } = writer.ok_or_else(|| {
-            self.provider_error(&self.failure().unwrap_or_else(|| "no response".to_owned()))
-        })?;
+        let Some(WriteSeed { seed, encrypted, .. }) = writer else {
+            let failure = self.failure().unwrap_or_else(|| "no response".to_owned());
+            return Err(self.provider_error(&failure));
+        };
+
         let mut info = [0; SEED_BYTES];
         random(&mut info)?;
         let key = derive_key(&seed, &info).context("cannot derive a key")?;
         let data = [&info[..], &Algorithm::AesGcm.encrypt(&key, context, value, random)?].concat().into();
+
         let EncryptResponse { ciphertext: source, key_id, annotations } = encrypted;
         Ok(EncryptedObject { data, key_id, source, annotations, source_type: SOURCE_IS_SEED }.encode_to_vec())
     }
@@ -194,20 +204,15 @@ impl Plugin {
             EncryptedObject::decode(stored).map_err(|_| anyhow!("it is not a KMS v2 object"))?;
         let encrypted = EncryptResponse { ciphertext: source, key_id, annotations };
         validate_encrypted_seed(&encrypted)?;
+
         let source = self.decrypt_seed(&encrypted).await.map_err(|error| self.provider_error(&error))?;
         let value = match source_type {
             SOURCE_IS_KEY => Algorithm::AesGcm.decrypt(&source, context, &data),
-            SOURCE_IS_SEED => data.split_at_checked(SEED_BYTES).and_then(|(info, data)| {
-                Algorithm::AesGcm.decrypt(&derive_key(&source, info)?, context, data)
-            }),
+            SOURCE_IS_SEED => decrypt_with_seed(&source, context, &data),
             other => bail!("unknown encryptedDEKSourceType: {other}"),
         };
-        let is_current = self
-            .state
-            .lock()
-            .writer
-            .as_ref()
-            .is_some_and(|writer| writer.encrypted.key_id == encrypted.key_id);
+
+        let is_current = self.state.lock().is_write_key(&encrypted.key_id);
         let value = value.context("it does not decrypt")?.into();
         Ok(Decrypted { value, is_stale: !is_current || source_type != SOURCE_IS_SEED })
     }
@@ -220,10 +225,12 @@ impl Plugin {
         if let Some(known) = self.cached_seed(encrypted) {
             return known;
         }
+
         let EncryptResponse { ciphertext, key_id, annotations } = encrypted.clone();
         let request = DecryptRequest { ciphertext, uid: self.entropy.uuid(), key_id, annotations };
         let seed =
             self.call(DECRYPT, request).await.map(|found: DecryptResponse| Seed::from(found.plaintext));
+
         let mut state = self.state.lock();
         if state.is_unreachable
             && let Err(error) = &seed
@@ -238,9 +245,12 @@ impl Plugin {
     /// The outcome of decrypting a seed, if it needs no call.
     fn cached_seed(&self, encrypted: &EncryptResponse) -> Option<Result<Seed, CallError>> {
         let state = self.state.lock();
-        if let Some(writer) = state.writer.as_ref().filter(|writer| writer.encrypted == *encrypted) {
+        if let Some(writer) = &state.writer
+            && writer.encrypted == *encrypted
+        {
             return Some(Ok(writer.seed.clone()));
         }
+
         match state.seeds.get(encrypted) {
             Some((seed, expires)) if Instant::now() < *expires => Some(seed.clone()),
             _ if state.is_unreachable => {
@@ -256,6 +266,10 @@ impl Plugin {
 }
 
 impl State {
+    fn is_write_key(&self, key_id: &str) -> bool {
+        self.writer.as_ref().is_some_and(|writer| writer.encrypted.key_id == key_id)
+    }
+
     fn cache_seed(&mut self, encrypted: EncryptResponse, seed: Result<Seed, CallError>) {
         if self.seeds.len() >= MAX_CACHED_SEEDS {
             self.seeds.pop_first();
@@ -270,7 +284,7 @@ fn sanitize_message(text: &str) -> String {
     text.chars().take(300).map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
 
-/// Applies upstream's limits, so that the stock API server can read what is written.
+/// Applies the limits of upstream's `ValidateEncryptedObject`, so that its API server can read what is written.
 fn validate_encrypted_seed(encrypted: &EncryptResponse) -> Result<()> {
     for (name, length) in [("key ID", encrypted.key_id.len()), ("encrypted seed", encrypted.ciphertext.len())]
     {
@@ -278,19 +292,27 @@ fn validate_encrypted_seed(encrypted: &EncryptResponse) -> Result<()> {
             bail!("the {name} has {length} bytes, and must have 1 to {MAX_FIELD_BYTES}");
         }
     }
+
     let annotations = &encrypted.annotations;
-    if annotations.iter().map(|(name, value)| name.len() + value.len()).sum::<usize>() > MAX_ANNOTATION_BYTES
-    {
+    let annotation_bytes: usize = annotations.iter().map(|(name, value)| name.len() + value.len()).sum();
+    if annotation_bytes > MAX_ANNOTATION_BYTES {
         bail!("the annotations exceed {MAX_ANNOTATION_BYTES} bytes");
     }
-    let is_domain = |name: &String| {
-        let name = name.strip_suffix('.').unwrap_or(name);
-        name.contains('.') && api_machinery::names::is_dns1123_subdomain(name).is_empty()
-    };
-    if !annotations.keys().all(is_domain) {
+    if !annotations.keys().all(|name| is_qualified_domain(name)) {
         bail!("the name of an annotation is not a fully qualified domain name");
     }
     Ok(())
+}
+
+fn is_qualified_domain(name: &str) -> bool {
+    let name = name.strip_suffix('.').unwrap_or(name);
+    name.contains('.') && api_machinery::names::is_dns1123_subdomain(name).is_empty()
+}
+
+/// `data` begins with the HKDF info from which its key is derived.
+fn decrypt_with_seed(seed: &[u8], context: &str, data: &[u8]) -> Option<Vec<u8>> {
+    let (info, encrypted) = data.split_at_checked(SEED_BYTES)?;
+    Algorithm::AesGcm.decrypt(&derive_key(seed, info)?, context, encrypted)
 }
 
 /// HKDF-Expand with SHA-256.
@@ -298,6 +320,7 @@ fn derive_key(seed: &[u8], info: &[u8]) -> Option<[u8; SEED_BYTES]> {
     if seed.len() < SEED_BYTES {
         return None;
     }
+
     let mut key = [0; SEED_BYTES];
     let seed = hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, seed);
     seed.expand(&[info], hkdf::HKDF_SHA256).ok()?.fill(&mut key).ok()?;

@@ -21,11 +21,14 @@ impl Bounds {
         let nominal = (u64::from(server_seats) * u64::from(spec.shares)).div_ceil(all_shares.max(1)) as u32;
         let part = |percent: u32| (f64::from(nominal) * f64::from(percent) / 100.0).round() as u32;
         let max_seats = match spec.response {
-            LimitResponse::Queue(queuing) => ((u64::from(nominal) * 15).div_ceil(100) as u32)
-                .min(nominal / queuing.hand_size)
-                .clamp(1, MAX_SEATS),
+            LimitResponse::Queue(queuing) => {
+                // Upstream's bound, from `finishQueueSetReconfigsLocked`.
+                let fifteen_percent = (u64::from(nominal) * 15).div_ceil(100) as u32;
+                fifteen_percent.min(nominal / queuing.hand_size).clamp(1, MAX_SEATS)
+            }
             LimitResponse::Exempt | LimitResponse::Reject => MAX_SEATS,
         };
+
         Bounds {
             nominal,
             lower: nominal - part(spec.lendable_percent),
@@ -69,6 +72,7 @@ impl DemandIntegrator {
         if duration <= 0.0 {
             return SeatDemand { high_watermark: highest, ..previous };
         }
+
         let average = sum / duration;
         let deviation = (squares / duration - average * average).max(0.0).sqrt();
         let envelope = average + deviation;
@@ -101,29 +105,34 @@ impl SeatClaim {
     }
 }
 
-/// The limit of each level, and the fraction of its target that a level gets unless a bound stops it.
+/// The limit of each level, and the fraction of its target that a level gets unless a bound stops it. The cases are those of
+/// upstream's `updateBorrowingLocked`.
 pub fn allocate(claims: &[SeatClaim]) -> (Vec<u32>, f64) {
-    let sum = |exempt: bool, of: &dyn Fn(&SeatClaim) -> f64| -> f64 {
-        claims.iter().filter(|claim| claim.exempt == exempt).map(of).sum()
-    };
     let total_seats: f64 = claims.iter().map(|claim| f64::from(claim.bounds.nominal)).sum();
-    let available = total_seats - sum(true, &SeatClaim::floor);
-    let lowers = sum(false, &|claim| f64::from(claim.bounds.lower));
-    let floors = sum(false, &SeatClaim::floor);
+    let exempt_seats: f64 = claims.iter().filter(|claim| claim.exempt).map(SeatClaim::floor).sum();
+    let available = total_seats - exempt_seats;
+
+    let limited = || claims.iter().filter(|claim| !claim.exempt);
+    let lowers: f64 = limited().map(|claim| f64::from(claim.bounds.lower)).sum();
+    let floors: f64 = limited().map(SeatClaim::floor).sum();
+
     // Bisects for the largest fraction of their targets at which the limited levels fit.
     let mut fraction = 0.0;
     let mut too_large = total_seats;
     while available > floors && too_large - fraction > 1e-6 * too_large {
         let middle = (fraction + too_large) / 2.0;
-        if sum(false, &|claim| claim.scaled(middle)) <= available {
+        let needed: f64 = limited().map(|claim| claim.scaled(middle)).sum();
+        if needed <= available {
             fraction = middle;
         } else {
             too_large = middle;
         }
     }
-    let limit = |claim: &SeatClaim| {
+
+    let mut limits = Vec::with_capacity(claims.len());
+    for claim in claims {
         let lower = f64::from(claim.bounds.lower);
-        if claim.exempt {
+        let limit = if claim.exempt {
             claim.floor()
         } else if available <= lowers {
             lower
@@ -131,9 +140,10 @@ pub fn allocate(claims: &[SeatClaim]) -> (Vec<u32>, f64) {
             lower + (claim.floor() - lower) * (available - lowers) / (floors - lowers)
         } else {
             claim.scaled(fraction)
-        }
-    };
-    (claims.iter().map(|claim| limit(claim).round() as u32).collect(), fraction)
+        };
+        limits.push(limit.round() as u32);
+    }
+    (limits, fraction)
 }
 
 #[cfg(test)]

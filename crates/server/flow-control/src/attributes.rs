@@ -33,14 +33,19 @@ impl Attributes<'_> {
 
 /// Extends a hash by a text. The result is the same in every process, so a simulation is reproducible.
 pub(crate) fn hash(seed: u64, text: &str) -> u64 {
-    let mix = |hash: u64, word: u64| {
-        let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
-        (product >> 64) as u64 ^ product as u64
-    };
     let (words, rest) = text.as_bytes().as_chunks::<8>();
-    let hash = mix(seed, !(text.len() as u64));
-    let hash = words.iter().fold(hash, |hash, word| mix(hash, u64::from_le_bytes(*word)));
-    mix(hash, rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))
+    let mut hash = mix(seed, !(text.len() as u64));
+    for word in words {
+        hash = mix(hash, u64::from_le_bytes(*word));
+    }
+
+    let last_word = rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    mix(hash, last_word)
+}
+
+fn mix(hash: u64, word: u64) -> u64 {
+    let product = u128::from(hash ^ word) * 0x9e37_79b9_7f4a_7c15;
+    (product >> 64) as u64 ^ product as u64
 }
 
 #[cfg(test)]

@@ -39,25 +39,24 @@ fn default_object(kind: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": API_VERSION, "kind": kind, "metadata": metadata, "spec": spec})
 }
 
+fn priority_level(name: &str, spec: Value) -> Value {
+    default_object("PriorityLevelConfiguration", name, spec)
+}
+
+fn limited_level(name: &str, shares: u32, lendable_percent: u32, response: Value) -> Value {
+    let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable_percent, "limitResponse": response});
+    priority_level(name, json!({"type": "Limited", "limited": limited}))
+}
+
 pub fn levels() -> Vec<Value> {
-    let level = |name: &str, spec: Value| default_object("PriorityLevelConfiguration", name, spec);
-    let limited = |shares: u32, lendable_percent: u32, response: Value| {
-        let limited = json!({"nominalConcurrencyShares": shares, "lendablePercent": lendable_percent, "limitResponse": response});
-        json!({"type": "Limited", "limited": limited})
-    };
-    let mut levels = vec![
-        level(
-            EXEMPT,
-            json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}}),
-        ),
-        level(CATCH_ALL, limited(5, 0, json!({"type": "Reject"}))),
-    ];
+    let exempt = json!({"type": "Exempt", "exempt": {"nominalConcurrencyShares": 0, "lendablePercent": 0}});
+    let mut levels =
+        vec![priority_level(EXEMPT, exempt), limited_level(CATCH_ALL, 5, 0, json!({"type": "Reject"}))];
+
     for QueuedLevel { name, shares, lendable_percent, queues, hand_size } in QUEUED_LEVELS {
         let queuing = json!({"queues": queues, "handSize": hand_size, "queueLengthLimit": 50});
-        levels.push(level(
-            name,
-            limited(shares, lendable_percent, json!({"type": "Queue", "queuing": queuing})),
-        ));
+        let response = json!({"type": "Queue", "queuing": queuing});
+        levels.push(limited_level(name, shares, lendable_percent, response));
     }
     levels
 }
@@ -87,16 +86,23 @@ fn resource_rule(verbs: &[&str], group: &str, resources: &[&str], cluster_scope:
     rule
 }
 
+fn user_subject(name: &str) -> Value {
+    json!({"kind": "User", "user": {"name": name}})
+}
+
+fn group_subject(name: &str) -> Value {
+    json!({"kind": "Group", "group": {"name": name}})
+}
+
 pub fn schemas() -> Vec<Value> {
-    let group = |name: &str| json!({"kind": "Group", "group": {"name": name}});
-    let [manager, scheduler] =
-        [CONTROLLER_MANAGER, SCHEDULER].map(|name| json!({"kind": "User", "user": {"name": name}}));
+    let manager = user_subject(CONTROLLER_MANAGER);
+    let scheduler = user_subject(SCHEDULER);
     let system_accounts =
         json!({"kind": "ServiceAccount", "serviceAccount": {"namespace": "kube-system", "name": "*"}});
-    let [masters, nodes, accounts, unauthenticated, authenticated] =
-        ["masters", "nodes", "serviceaccounts", "unauthenticated", "authenticated"]
-            .map(|name| group(&format!("system:{name}")));
-    let all_users = [&unauthenticated, &authenticated];
+    let masters = group_subject("system:masters");
+    let nodes = group_subject("system:nodes");
+    let accounts = group_subject("system:serviceaccounts");
+    let all_users = [&group_subject("system:unauthenticated"), &group_subject("system:authenticated")];
     let leaders = [&manager, &scheduler, &system_accounts];
 
     let everything = json!({
@@ -107,6 +113,7 @@ pub fn schemas() -> Vec<Value> {
     let leases = |verbs: &[&str]| resource_rule(verbs, "coordination.k8s.io", &["leases"], false);
     let elections = json!({"resourceRules": [leases(&["get", "create", "update"])]});
     let heartbeats = json!({"resourceRules": [resource_rule(&["*"], "", &["nodes", "nodes/status"], true), leases(&["*"])]});
+
     vec![
         flow_schema(EXEMPT, EXEMPT, 1, "", &[&masters], &everything),
         flow_schema("probes", EXEMPT, 2, "", &all_users, &probes),

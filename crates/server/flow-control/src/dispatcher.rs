@@ -38,20 +38,24 @@ impl Levels {
 
     /// Recomputes the limits from the demand of the last period.
     fn adjust_limits(&mut self) {
-        let claim = |level: &mut Level| {
-            let exempt = level.spec.response == LimitResponse::Exempt;
-            let claim = SeatClaim { exempt, bounds: level.bounds, demand: level.demand };
-            level.target = claim.target();
-            claim
-        };
-        let claims: Vec<_> = self.configured.values().map(|level| level.with(claim)).collect();
+        let claims: Vec<_> = self.configured.values().map(|level| level.with(claim_seats)).collect();
         let (limits, fair_fraction) = allocation::allocate(&claims);
+
         for (level, seats) in self.configured.values().zip(limits) {
             level.with(|level| level.set_limit(seats));
         }
         self.fair_fraction = fair_fraction;
+
         self.quiescing.retain(|_, level| !level.with(|level| level.is_idle()));
     }
+}
+
+/// A level's claim for the next period. Its target is kept for the metrics.
+fn claim_seats(level: &mut Level) -> SeatClaim {
+    let exempt = level.spec.response == LimitResponse::Exempt;
+    let claim = SeatClaim { exempt, bounds: level.bounds, demand: level.demand };
+    level.target = claim.target();
+    claim
 }
 
 /// The FlowSchemas and priority levels of one API server.
@@ -98,6 +102,7 @@ impl Dispatcher {
         let configurations = with_mandatory(configurations, &default_levels);
         let mut levels = self.levels();
         self.configure_levels(&mut levels, &configurations);
+
         let mut classes = Vec::new();
         for (name, object) in with_mandatory(schemas, &default_schemas) {
             let spec = SchemaSpec::read(object);
@@ -119,6 +124,7 @@ impl Dispatcher {
             }));
         }
         classes.stable_sort_by_key(|class| class.spec.precedence);
+
         // Requests refer to statistics by position, so unused entries are marked for reuse and not removed.
         for (name, level) in &levels.configured {
             let is_used =
@@ -135,6 +141,7 @@ impl Dispatcher {
     fn configure_levels(&self, levels: &mut Levels, configurations: &BTreeMap<&str, &Value>) {
         let shares = configurations.values().map(|object| u64::from(LevelSpec::read(object).shares)).sum();
         levels.quiescing.append(&mut levels.configured);
+
         for (name, object) in configurations {
             let spec = LevelSpec::read(object);
             let level = levels.quiescing.remove(*name).unwrap_or_else(|| {
@@ -154,12 +161,14 @@ impl Dispatcher {
     /// classified as one of kube-controller-manager.
     pub fn classify(&self, request: &Attributes<'_>, is_controller: bool) -> Arc<Class> {
         let classes = self.classes.read();
-        let first = |request: &Attributes<'_>| classes.iter().find(|class| class.spec.matches(request));
-        let mut class = first(request);
+        let first_match = |request: &Attributes<'_>| classes.iter().find(|class| class.spec.matches(request));
+        let mut class = first_match(request);
         if is_controller && class.is_none_or(|class| class.name == GLOBAL_DEFAULT || class.name == CATCH_ALL)
         {
-            class = first(&Attributes { user: CONTROLLER_MANAGER, ..*request });
+            class = first_match(&Attributes { user: CONTROLLER_MANAGER, ..*request });
         }
+
+        // A user without any group matches nothing. Upstream's `startRequest` falls back to `catch-all` too.
         let class = class.or_else(|| classes.iter().find(|class| class.name == CATCH_ALL)).or(classes.last());
         class.expect("the mandatory FlowSchemas are always configured").clone()
     }
@@ -188,6 +197,7 @@ impl Dispatcher {
             levels.adjust_limits();
             *adjustment = now + ADJUSTMENT_PERIOD;
         }
+
         levels.all().filter_map(|level| level.with(Level::arm_timer)).fold(*adjustment, Nanos::min)
     }
 }

@@ -22,6 +22,8 @@ const DETAIL_COLUMNS: &str = " UserName Verb APIPath Namespace Name APIVersion R
 const MAX_IDLE_QUEUES: u32 = 1024;
 /// The start time of a request that waits.
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
+/// The queue index or position of a request that has none.
+const NO_INDEX: i64 = -1;
 
 /// The table with this name, such as `dump_queues`. `details` adds each request's attributes to `dump_requests`.
 pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp) -> Option<String> {
@@ -32,6 +34,7 @@ pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp)
         _ => return None,
     };
     let mut rows: Vec<Vec<String>> = vec![columns.split(' ').map(str::to_owned).collect()];
+
     let levels = dispatcher.levels();
     let origin = now - Duration::from_nanos(dispatcher.timer.now());
     for shared in levels.all() {
@@ -40,9 +43,13 @@ pub fn table(dispatcher: &Dispatcher, name: &str, details: bool, now: Timestamp)
             "dump_queues" => queue_rows(level),
             _ => request_rows(level, details, origin),
         });
-        rows.extend(own.into_iter().map(|row| [vec![shared.name.clone()], row].concat()));
+        for mut row in own {
+            row.insert(0, shared.name.clone());
+            rows.push(row);
+        }
     }
     drop(levels);
+
     Some(format_columns(&rows))
 }
 
@@ -72,54 +79,80 @@ fn queue_rows(level: &Level) -> Vec<Vec<String>> {
         LimitResponse::Queue(queuing) => queuing.queues.min(MAX_IDLE_QUEUES),
         LimitResponse::Exempt | LimitResponse::Reject => 0,
     };
+
     let idle = Queue::default();
-    let row = |index: u32| {
-        let queue = level.set.queues.get(&index).unwrap_or(&idle);
-        cells(&[
-            &index,
-            &queue.waiting.len(),
-            &queue.executing,
-            &queue.seats_in_use,
-            &format!("{:.8}ss", queue.next_dispatch),
-            &queue.waiting.iter().map(|request| request.work.initial_seats).sum::<u32>(),
-            &queue.waiting.iter().map(|request| request.work.seats()).sum::<u32>(),
-            &format!("{:.8}ss", queue.waiting_work),
-        ])
-    };
-    (0..listed).chain(level.set.queues.range(listed..).map(|(index, _)| *index)).map(row).collect()
+    let active_beyond = level.set.queues.range(listed..).map(|(index, _)| *index);
+    let indexes = (0..listed).chain(active_beyond);
+    indexes.map(|index| queue_row(index, level.set.queues.get(&index).unwrap_or(&idle))).collect()
+}
+
+fn queue_row(index: u32, queue: &Queue) -> Vec<String> {
+    cells(&[
+        &index,
+        &queue.waiting.len(),
+        &queue.executing,
+        &queue.seats_in_use,
+        &format!("{:.8}ss", queue.next_dispatch),
+        &queue.waiting.iter().map(|request| request.work.initial_seats).sum::<u32>(),
+        &queue.waiting.iter().map(|request| request.work.seats()).sum::<u32>(),
+        &format!("{:.8}ss", queue.waiting_work),
+    ])
 }
 
 fn request_rows(level: &Level, with_details: bool, origin: Timestamp) -> Vec<Vec<String>> {
-    let time = |at: Nanos| (origin + Duration::from_nanos(at)).to_string();
-    let row = |record: &RequestRecord, position: i64| {
-        let text = |bytes| String::from_utf8_lossy(bytes).escape_debug().to_string();
-        let mut details: Vec<_> =
-            record.details.split(|byte| *byte == DETAIL_SEPARATOR).take(10).map(text).collect();
-        let latency = Duration::from_nanos(record.work.additional_latency);
-        let mut row = cells(&[
-            &level.schemas[record.schema].name,
-            &record.queue.map_or(-1, i64::from),
-            &position,
-            &details.remove(0),
-            &time(record.arrived),
-            &record.work.initial_seats,
-            &record.work.final_seats,
-            &if latency.is_zero() { "0s".to_owned() } else { format!("{latency:?}") },
-            &if record.phase == Phase::Waiting { ZERO_TIME.to_owned() } else { time(record.started) },
-        ]);
-        if with_details {
-            let group = details.remove(5);
-            if !group.is_empty() {
-                details[5] = format!("{group}/{}", details[5]);
-            }
-            row.append(&mut details);
+    let mut rows = Vec::new();
+    for queue in level.set.queues.values() {
+        for (position, request) in (0..).zip(&queue.waiting) {
+            rows.push(request_row(level, &level.records[request.id], position, with_details, origin));
         }
-        row
+    }
+
+    for record in level.records.iter().filter(|record| record.phase == Phase::Executing) {
+        rows.push(request_row(level, record, NO_INDEX, with_details, origin));
+    }
+    rows
+}
+
+fn request_row(
+    level: &Level,
+    record: &RequestRecord,
+    position: i64,
+    with_details: bool,
+    origin: Timestamp,
+) -> Vec<String> {
+    let [distinguisher, user, verb, path, namespace, name, group, version, resource, subresource] =
+        read_details(record);
+    let time = |at: Nanos| (origin + Duration::from_nanos(at)).to_string();
+    let started = if record.phase == Phase::Waiting { ZERO_TIME.to_owned() } else { time(record.started) };
+    let latency = match record.work.additional_latency {
+        0 => "0s".to_owned(),
+        nanos => format!("{:?}", Duration::from_nanos(nanos)),
     };
-    let waiting = level.set.queues.values().flat_map(|queue| queue.waiting.iter().zip(0..));
-    let waiting = waiting.map(|(request, position)| row(&level.records[request.id], position));
-    let executing = level.records.iter().filter(|record| record.phase == Phase::Executing);
-    waiting.chain(executing.map(|record| row(record, -1))).collect()
+
+    let mut row = cells(&[
+        &level.schemas[record.schema].name,
+        &record.queue.map_or(NO_INDEX, i64::from),
+        &position,
+        &distinguisher,
+        &time(record.arrived),
+        &record.work.initial_seats,
+        &record.work.final_seats,
+        &latency,
+        &started,
+    ]);
+    if with_details {
+        let api_version = if group.is_empty() { version } else { format!("{group}/{version}") };
+        row.extend([user, verb, path, namespace, name, api_version, resource, subresource]);
+    }
+    row
+}
+
+/// The parts of [`RequestRecord::details`], escaped because clients choose them.
+fn read_details(record: &RequestRecord) -> [String; 10] {
+    let mut parts = record.details.split(|byte| *byte == DETAIL_SEPARATOR);
+    std::array::from_fn(|_| {
+        String::from_utf8_lossy(parts.next().unwrap_or_default()).escape_debug().to_string()
+    })
 }
 
 /// Separates cells by commas, and pads them into columns.
@@ -127,6 +160,7 @@ fn format_columns(rows: &[Vec<String>]) -> String {
     let width =
         |column: usize| rows.iter().map(|row| row[column].chars().count() + 2).max().unwrap_or(0).max(8);
     let widths: Vec<_> = (0..rows[0].len() - 1).map(width).collect();
+
     let mut text = String::new();
     for row in rows {
         for (cell, width) in row.iter().zip(&widths) {

@@ -67,18 +67,21 @@ pub fn plan_default_writes(resource: Resource, stored: &[Arc<Value>]) -> Vec<Wri
         Resource::Schemas => defaults::schemas(),
         Resource::Levels => defaults::levels(),
     };
-    let is_obsolete = |object: &&Arc<Value>| {
-        auto_update(object) == Some(true)
-            && !meta::is_deleting(object)
-            && !wanted.iter().any(|default| meta::name(default) == meta::name(object))
-    };
-    let mut writes: Vec<_> =
-        stored.iter().filter(is_obsolete).map(|object| Write::Delete(Value::clone(object))).collect();
+
+    let mut writes = Vec::new();
+    for object in stored {
+        let is_default = wanted.iter().any(|default| meta::name(default) == meta::name(object));
+        if !is_default && auto_update(object) == Some(true) && !meta::is_deleting(object) {
+            writes.push(Write::Delete(Value::clone(object)));
+        }
+    }
+
     for default in wanted {
         let Some(current) = stored.iter().find(|object| meta::name(object) == meta::name(&default)) else {
             writes.push(Write::Create(default));
             continue;
         };
+
         let maintained = defaults::is_mandatory(meta::name(current))
             || auto_update(current).unwrap_or(meta::generation(current) == 1);
         let outdated = maintained && !resource.has_spec_of(current, &default);
@@ -105,12 +108,13 @@ pub fn dangling_status(schema: &Value, levels: &[Arc<Value>], now: &str) -> Opti
     let message =
         format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?} {outcome}");
     let mut condition = json!({"type": "Dangling", "status": status, "reason": reason, "message": message});
-    let mut conditions = schema["status"]["conditions"].array_or_empty().iter();
-    if conditions
-        .any(|known| ["type", "status", "reason", "message"].iter().all(|key| known[key] == condition[key]))
-    {
-        return None;
+
+    for known in schema["status"]["conditions"].array_or_empty() {
+        if ["type", "status", "reason", "message"].iter().all(|key| known[key] == condition[key]) {
+            return None;
+        }
     }
+
     condition["lastTransitionTime"] = now.into();
     Some(json!({
         "apiVersion": API_VERSION, "kind": "FlowSchema", "metadata": {"name": meta::name(schema)},

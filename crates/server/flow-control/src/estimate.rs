@@ -37,6 +37,8 @@ impl Work {
         if watches < WATCHES_PER_SEAT {
             return Work::MINIMAL;
         }
+
+        // As in upstream's `mutatingWorkEstimator`, work beyond `max_seats` is kept by holding the seats for longer.
         let wanted = watches.div_ceil(WATCHES_PER_SEAT);
         let final_seats = wanted.min(max_seats).max(1);
         let additional_latency = u64::from(wanted) * EVENT_DURATION / u64::from(final_seats);
@@ -50,9 +52,9 @@ impl Work {
 
     /// The work in seat-seconds, if the request executes for `duration`.
     pub(crate) fn seat_seconds(self, duration: Nanos) -> f64 {
-        seconds(
-            u64::from(self.initial_seats) * duration + u64::from(self.final_seats) * self.additional_latency,
-        )
+        let initial_work = u64::from(self.initial_seats) * duration;
+        let final_work = u64::from(self.final_seats) * self.additional_latency;
+        seconds(initial_work + final_work)
     }
 }
 

@@ -84,6 +84,7 @@ fn write_details(details: &mut Vec<u8>, flow: &Flow<'_>, request: &Attributes<'_
     let Attributes {
         user, verb, path, namespace, name, api_group, api_version, resource, subresource, ..
     } = *request;
+
     details.clear();
     for text in
         [flow.distinguisher, user, verb, path, namespace, name, api_group, api_version, resource, subresource]
@@ -151,6 +152,7 @@ impl Level {
         if let Some(known) = self.schemas.iter().position(|schema| schema.name == name) {
             return known;
         }
+
         let unused = |schema: &SchemaStatistics| {
             schema.name.is_empty() && schema.waiting_seats + schema.executing_seats == 0
         };
@@ -158,13 +160,15 @@ impl Level {
             self.schemas[position] = SchemaStatistics::new(name);
             return position;
         }
+
         self.schemas.push(SchemaStatistics::new(name));
         self.schemas.len() - 1
     }
 
     /// Moves to `now`, releasing the seats that have expired on the way.
     pub fn advance(&mut self, now: Nanos) {
-        while let Some((expires, id)) = self.expiries.first().copied().filter(|(expires, _)| *expires <= now)
+        while let Some(&(expires, id)) = self.expiries.first()
+            && expires <= now
         {
             self.integrate(expires);
             self.release(id);
@@ -178,11 +182,13 @@ impl Level {
         self.now += elapsed;
         self.set.advance(elapsed);
         self.integrator.add(self.set.demand(), elapsed);
+
         let limit = f64::from(self.set.limit.max(1));
         let queue_capacity = match self.spec.response {
             LimitResponse::Queue(queuing) => f64::from(queuing.queues) * f64::from(queuing.length_limit),
             LimitResponse::Exempt | LimitResponse::Reject => 1.0,
         };
+
         let Utilization { seats, waiting_requests, executing_requests, demand } = &mut self.utilization;
         seats.observe(f64::from(self.set.seats_in_use) / limit, elapsed);
         demand.observe(f64::from(self.set.demand()) / limit, elapsed);
@@ -208,7 +214,10 @@ impl Level {
 
     /// The time at which an expiry may let a waiting request execute. Without waiting requests no timer is needed.
     fn next_expiry(&self) -> Option<Nanos> {
-        self.expiries.first().filter(|_| self.set.seats_waiting > 0).map(|(expires, _)| *expires)
+        if self.set.seats_waiting == 0 {
+            return None;
+        }
+        self.expiries.first().map(|(expires, _)| *expires)
     }
 
     /// The time for which the caller must set a timer that calls [`Level::advance`].
@@ -219,7 +228,8 @@ impl Level {
 
     /// Whether the timer must be set anew.
     pub fn needs_timer(&self) -> bool {
-        self.next_expiry().is_some_and(|expires| self.armed.is_none_or(|armed| expires < armed))
+        let Some(expires) = self.next_expiry() else { return false };
+        self.armed.is_none_or(|armed| expires < armed)
     }
 
     /// Dispatches, queues or rejects a request.
@@ -235,33 +245,37 @@ impl Level {
         if let Some(count) = watches {
             statistics.watches.observe(count.into(), 1);
         }
+
         let id = self.free.last().copied().unwrap_or(self.records.len());
         let mutating = request.is_mutating();
-        let (phase, queue) =
-            match self.set.arrive(id, || hash(flow.seed, flow.distinguisher), work, unbounded) {
-                Arrival::Rejected(reason) => {
-                    statistics.rejected[reason as usize] += 1;
-                    return Err(Rejected { retry_after: self.retry_after.reject(self.now) });
+        let arrival = self.set.arrive(id, || hash(flow.seed, flow.distinguisher), work, unbounded);
+        let (phase, queue) = match arrival {
+            Arrival::Rejected(reason) => {
+                statistics.rejected[reason as usize] += 1;
+                return Err(Rejected { retry_after: self.retry_after.reject(self.now) });
+            }
+            Arrival::Dispatched(queue) => {
+                if queue.is_some() {
+                    statistics.queue_length.observe(1.0, 1);
                 }
-                Arrival::Dispatched(queue) => {
-                    if queue.is_some() {
-                        statistics.queue_length.observe(1.0, 1);
-                    }
-                    statistics.dispatch(work.seats(), 0);
-                    self.executing[usize::from(mutating)] += 1;
-                    (Phase::Executing, queue)
-                }
-                Arrival::Queued(queue) => {
-                    statistics.queue_length.observe(self.set.queues[&queue].waiting.len() as f64, 1);
-                    statistics.waiting_requests += 1;
-                    statistics.waiting_seats += work.seats();
-                    self.waiting[usize::from(mutating)] += 1;
-                    (Phase::Waiting, Some(queue))
-                }
-            };
+                statistics.dispatch(work.seats(), 0);
+                self.executing[usize::from(mutating)] += 1;
+                (Phase::Executing, queue)
+            }
+            Arrival::Queued(queue) => {
+                statistics.queue_length.observe(self.set.queues[&queue].waiting.len() as f64, 1);
+                statistics.waiting_requests += 1;
+                statistics.waiting_seats += work.seats();
+                self.waiting[usize::from(mutating)] += 1;
+                (Phase::Waiting, Some(queue))
+            }
+        };
+
         self.serial += 1;
-        let mut details =
-            self.free.pop().map(|id| std::mem::take(&mut self.records[id].details)).unwrap_or_default();
+        let mut details = match self.free.pop() {
+            Some(reused) => std::mem::take(&mut self.records[reused].details),
+            None => Vec::new(),
+        };
         write_details(&mut details, &flow, request);
         let serial = self.serial;
         let record = RequestRecord {
@@ -282,6 +296,7 @@ impl Level {
             Some(reused) => *reused = record,
             None => self.records.push(record),
         }
+
         self.dispatch();
         Ok(Ticket { id, serial })
     }
@@ -295,6 +310,7 @@ impl Level {
                     return;
                 }
             };
+
             self.stop_waiting(id);
             let record = &mut self.records[id];
             record.phase = Phase::Executing;
@@ -315,8 +331,10 @@ impl Level {
     }
 
     pub fn phase(&self, ticket: Ticket) -> Phase {
-        let record = self.records.get(ticket.id).filter(|record| record.serial == ticket.serial);
-        record.map_or(Phase::Free, |record| record.phase)
+        match self.records.get(ticket.id) {
+            Some(record) if record.serial == ticket.serial => record.phase,
+            _ => Phase::Free,
+        }
     }
 
     /// Whether the request still waits. If so, `waker` is woken at its dispatch.
@@ -342,9 +360,11 @@ impl Level {
         let record = &mut self.records[id];
         record.phase = Phase::Free;
         record.waker = None;
+
         let statistics = &mut self.schemas[record.schema];
         statistics.rejected[reason as usize] += 1;
         statistics.wait_until_rejection.observe(seconds(self.now - record.arrived), 1);
+
         self.set.cancel(record.queue.unwrap_or_default(), id);
         self.free.push(id);
         self.dispatch();
@@ -386,12 +406,14 @@ impl Level {
         if let Phase::Lingering(duration) = record.phase {
             return duration;
         }
+
         let duration = self.now - record.started;
         let statistics = &mut self.schemas[record.schema];
         statistics.executing_requests -= 1;
         let execution =
             if record.watch { &mut statistics.watch_execution } else { &mut statistics.regular_execution };
         execution.observe(seconds(duration), 1);
+
         self.executing[usize::from(record.mutating)] -= 1;
         record.phase = Phase::Lingering(duration);
         duration
@@ -403,6 +425,7 @@ impl Level {
         let record = &mut self.records[id];
         record.phase = Phase::Free;
         self.schemas[record.schema].executing_seats -= record.work.seats();
+
         self.set.release(record.queue, record.work, duration);
         self.free.push(id);
         self.dispatch();

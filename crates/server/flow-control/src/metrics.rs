@@ -7,7 +7,7 @@ use crate::allocation::{Bounds, SeatDemand};
 use crate::dispatcher::Dispatcher;
 use crate::statistics::{Histogram, SchemaStatistics, Utilization};
 
-/// In the order of [`crate::queues::Reason`].
+/// In the order of [`crate::queues::RejectReason`].
 const REASONS: [&str; 4] = ["concurrency-limit", "queue-full", "time-out", "cancelled"];
 
 /// A copy of a level's statistics, so that its lock is not held while they are written.
@@ -99,12 +99,13 @@ fn write_levels(page: &mut Page, levels: &[Snapshot]) {
             page.add(&[("priority_level", &level.name)], read(level), None);
         }
     }
+
     for (name, help, series) in LEVEL_HISTOGRAMS {
         page.family(name, Kind::Histogram, help);
-        for (level, (extra, read)) in
-            levels.iter().flat_map(|level| series.iter().map(move |one| (level, one)))
-        {
-            add_histogram(page, &[("priority_level", &level.name)], *extra, read(level));
+        for level in levels {
+            for (extra, read) in series {
+                add_histogram(page, &[("priority_level", &level.name)], *extra, read(level));
+            }
         }
     }
 }
@@ -113,18 +114,18 @@ fn write_schemas(page: &mut Page, levels: &[Snapshot]) {
     let mut schemas = Vec::new();
     for level in levels {
         for schema in level.schemas.iter().filter(|schema| !schema.name.is_empty()) {
-            schemas.push((
-                [("flow_schema", schema.name.as_str()), ("priority_level", level.name.as_str())],
-                schema,
-            ));
+            let labels = [("flow_schema", schema.name.as_str()), ("priority_level", level.name.as_str())];
+            schemas.push((labels, schema));
         }
     }
+
     for (name, help, read) in SCHEMA_SCALARS {
         page.family(name, if name.ends_with("_total") { Kind::Counter } else { Kind::Gauge }, help);
         for (labels, schema) in &schemas {
             page.add(labels, read(schema), None);
         }
     }
+
     page.family(
         "apiserver_flowcontrol_rejected_requests_total",
         Kind::Counter,
@@ -135,6 +136,7 @@ fn write_schemas(page: &mut Page, levels: &[Snapshot]) {
             page.add(&[labels[0], labels[1], ("reason", reason)], count as f64, None);
         }
     }
+
     for (name, help, series) in SCHEMA_HISTOGRAMS {
         page.family(name, Kind::Histogram, help);
         for (labels, schema) in &schemas {
@@ -177,6 +179,7 @@ impl Collector for Dispatcher {
         let snapshots: Vec<_> = snapshots.collect();
         let fair_fraction = levels.fair_fraction;
         drop(levels);
+
         write_levels(page, &snapshots);
         write_schemas(page, &snapshots);
         let help = "[ALPHA] Fraction of its target that a priority level got in the last adjustment.";

@@ -121,8 +121,11 @@ impl Paced {
         if self.turn.is_none() && pacer.is_over_budget(self.account) {
             self.turn = Some(pacer.take_turn(self.account));
         }
+
         // The task fails only when the runtime shuts down.
-        if self.turn.as_mut().is_some_and(|turn| Pin::new(turn).poll(context).is_pending()) {
+        if let Some(turn) = &mut self.turn
+            && Pin::new(turn).poll(context).is_pending()
+        {
             return Poll::Pending;
         }
         self.turn = None;

@@ -50,9 +50,13 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// A queue cannot save up service from before its first waiting request arrived.
-    fn virtual_start(&self) -> Option<(f64, Work)> {
-        self.waiting.front().map(|first| (self.next_dispatch.max(first.arrived), first.work))
+    /// `None` if no request waits. `index` is this queue's.
+    fn candidate(&self, index: u32) -> Option<Candidate> {
+        let first = *self.waiting.front()?;
+        // As in upstream's `boundNextDispatchLocked`, a queue cannot save up service from before this request arrived.
+        let start = self.next_dispatch.max(first.arrived);
+        let finish = start + first.work.seat_seconds(ESTIMATED_DURATION);
+        Some(Candidate { index, first, start, finish })
     }
 
     fn start(&mut self, work: Work) {
@@ -77,23 +81,25 @@ struct Candidate {
     finish: f64,
 }
 
-/// The distinct queues of a flow.
+/// The distinct queues of a flow. Compare upstream's `Dealer.Deal`.
 fn deal_hand(mut flow: u64, queuing: Queuing) -> Vec<u32> {
     let mut sorted: Vec<u32> = Vec::with_capacity(queuing.hand_size as usize);
-    let deal = |dealt: u32| {
+    let mut hand = Vec::with_capacity(queuing.hand_size as usize);
+    for dealt in 0..queuing.hand_size {
         let remaining = u64::from(queuing.queues - dealt);
         let mut card = (flow % remaining) as u32;
-        let mut position = 0;
         flow /= remaining;
+
         // `card` counts among the queues that are left, so those already dealt are skipped.
+        let mut position = 0;
         while sorted.get(position).is_some_and(|taken| *taken <= card) {
             card += 1;
             position += 1;
         }
         sorted.insert(position, card);
-        card
-    };
-    (0..queuing.hand_size).map(deal).collect()
+        hand.push(card);
+    }
+    hand
 }
 
 /// The seats and the queues of a priority level.
@@ -123,16 +129,16 @@ impl QueueSet {
     }
 
     pub fn advance(&mut self, elapsed: Nanos) {
-        self.virtual_time = match self.queues.len() {
-            0 => 0.0,
-            active => {
-                self.virtual_time
-                    + seconds(elapsed) * f64::from(self.demand().min(self.limit)) / active as f64
-            }
-        };
+        if self.queues.is_empty() {
+            self.virtual_time = 0.0;
+            return;
+        }
+
+        let served_seats = f64::from(self.demand().min(self.limit));
+        self.virtual_time += seconds(elapsed) * served_seats / self.queues.len() as f64;
     }
 
-    /// A request that is wider than the limit executes alone, as upstream.
+    /// As in upstream's `canAccommodateSeatsLocked`, a request that is wider than the limit executes alone, or it never would.
     fn fits(&self, work: Work) -> bool {
         self.seats_in_use == 0
             || self.seats_in_use + work.seats() <= self.limit
@@ -154,16 +160,18 @@ impl QueueSet {
             self.seats_in_use += work.seats();
             return Arrival::Dispatched(None);
         };
+
         if self.seats_waiting == 0 && self.fits(work) {
             let first_card = (flow() % u64::from(queuing.queues)) as u32;
             let now = self.virtual_time;
             let queue = self.queue(first_card);
-            // Service that was had without contention is no debt, and service that was not used is no credit.
+            // Without contention, the queue is neither charged for earlier service nor credited for service that it did not use.
             queue.next_dispatch = now;
             queue.start(work);
             self.seats_in_use += work.seats();
             return Arrival::Dispatched(Some(first_card));
         }
+
         // Floats that are not negative are ordered as their bits are.
         let load = |index: &u32| {
             self.queues.get(index).map_or((0, 0), |queue| (queue.waiting_work.to_bits(), queue.seats_in_use))
@@ -173,6 +181,7 @@ impl QueueSet {
         if length >= queuing.length_limit as usize && !unbounded {
             return Arrival::Rejected(RejectReason::QueueFull);
         }
+
         let arrived = self.virtual_time;
         let queue = self.queue(index);
         queue.waiting.push_back(WaitingRequest { id, work, arrived });
@@ -186,21 +195,20 @@ impl QueueSet {
         if self.seats_waiting == 0 {
             return None;
         }
+
         let round = self.queues.range(self.last + 1..).chain(self.queues.range(..=self.last));
-        let candidates = round.filter_map(|(index, queue)| {
-            let (start, work) = queue.virtual_start()?;
-            let finish = start + work.seat_seconds(ESTIMATED_DURATION);
-            Some(Candidate { index: *index, first: *queue.waiting.front()?, start, finish })
-        });
+        let candidates = round.filter_map(|(index, queue)| queue.candidate(*index));
         let Candidate { index, first, start, .. } =
             candidates.min_by(|a, b| a.finish.total_cmp(&b.finish))?;
         if !self.fits(first.work) {
             return Some(Err(first.id));
         }
+
         let queue = self.queue(index);
         queue.take(0);
         queue.next_dispatch = start;
         queue.start(first.work);
+
         self.seats_waiting -= first.work.seats();
         self.seats_in_use += first.work.seats();
         self.last = index;
@@ -210,9 +218,11 @@ impl QueueSet {
     /// Removes a waiting request.
     pub fn cancel(&mut self, index: u32, id: usize) {
         let queue = self.queue(index);
-        let position = queue.waiting.iter().position(|request| request.id == id);
-        let request = position.and_then(|position| queue.take(position));
-        self.seats_waiting -= request.map_or(0, |request| request.work.seats());
+        if let Some(position) = queue.waiting.iter().position(|request| request.id == id)
+            && let Some(request) = queue.take(position)
+        {
+            self.seats_waiting -= request.work.seats();
+        }
         self.remove_if_idle(index);
     }
 

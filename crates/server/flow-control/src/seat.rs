@@ -121,8 +121,11 @@ impl Seat {
             let waiting = self.level.with(|level| level.wake_at_dispatch(self.ticket, context.waker()));
             if waiting { Poll::Pending } else { Poll::Ready(()) }
         });
-        let waited = tokio::time::timeout(limit, dispatched).await;
-        waited.or_else(|_| self.level.with(|level| level.time_out(self.ticket)))
+
+        match tokio::time::timeout(limit, dispatched).await {
+            Ok(()) => Ok(()),
+            Err(_) => self.level.with(|level| level.time_out(self.ticket)),
+        }
     }
 
     /// Releases the seats after `duration` at the latest. For requests whose pace a client or another server sets.

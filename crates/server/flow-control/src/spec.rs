@@ -24,6 +24,26 @@ fn allows(list: &[String], value: &str) -> bool {
     list.iter().any(|entry| entry == ANY || entry == value)
 }
 
+/// Whether `pattern` is `*`, or names exactly the request's `RESOURCE` or `RESOURCE/SUBRESOURCE`.
+fn matches_resource(pattern: &str, request: &Attributes<'_>) -> bool {
+    if pattern == ANY {
+        return true;
+    }
+
+    let Some(rest) = pattern.strip_prefix(request.resource) else { return false };
+    match request.subresource {
+        "" => rest.is_empty(),
+        subresource => rest.strip_prefix('/') == Some(subresource),
+    }
+}
+
+/// As in upstream's `matchPolicyRuleNonResourceURL`, a URL also matches the paths below it, with or without a final `/*`.
+fn matches_path(url: &str, path: &str) -> bool {
+    let without_wildcard = url.strip_suffix('*').unwrap_or(url);
+    let parent = without_wildcard.strip_suffix('/').unwrap_or(without_wildcard);
+    url == path || path.strip_prefix(parent).is_some_and(|rest| rest.starts_with('/'))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Subject {
     Any,
@@ -47,6 +67,7 @@ impl Subject {
             }
             _ => Subject::User(read_string(&subject["user"]["name"])),
         };
+
         if matches!(&parsed, Subject::User(name) | Subject::Group(name) if name == ANY) {
             Subject::Any
         } else {
@@ -85,19 +106,12 @@ impl ResourceRule {
     }
 
     fn matches(&self, request: &Attributes<'_>) -> bool {
-        let is_resource = |entry: &String| {
-            entry == ANY
-                || entry.strip_prefix(request.resource).is_some_and(|rest| match request.subresource {
-                    "" => rest.is_empty(),
-                    subresource => rest.strip_prefix('/') == Some(subresource),
-                })
-        };
         let in_scope = match request.namespace {
             "" => self.cluster_scope,
             namespace => allows(&self.namespaces, namespace),
         };
         in_scope
-            && self.resources.iter().any(is_resource)
+            && self.resources.iter().any(|pattern| matches_resource(pattern, request))
             && allows(&self.verbs, request.verb)
             && allows(&self.api_groups, request.api_group)
     }
@@ -117,14 +131,8 @@ impl NonResourceRule {
         }
     }
 
-    /// As upstream, a URL also matches the paths below it, with or without a final `/*`.
     fn matches(&self, request: &Attributes<'_>) -> bool {
-        let is_path = |url: &String| {
-            let parent = url.strip_suffix('*').unwrap_or(url);
-            let parent = parent.strip_suffix('/').unwrap_or(parent);
-            url == request.path || request.path.strip_prefix(parent).is_some_and(|rest| rest.starts_with('/'))
-        };
-        allows(&self.verbs, request.verb) && self.urls.iter().any(is_path)
+        allows(&self.verbs, request.verb) && self.urls.iter().any(|url| matches_path(url, request.path))
     }
 }
 
@@ -145,11 +153,15 @@ impl Rule {
     }
 
     fn matches(&self, request: &Attributes<'_>) -> bool {
-        self.subjects.iter().any(|subject| subject.matches(request))
-            && match request.resource {
-                "" => self.non_resources.iter().any(|rule| rule.matches(request)),
-                _ => self.resources.iter().any(|rule| rule.matches(request)),
-            }
+        if !self.subjects.iter().any(|subject| subject.matches(request)) {
+            return false;
+        }
+
+        if request.resource.is_empty() {
+            self.non_resources.iter().any(|rule| rule.matches(request))
+        } else {
+            self.resources.iter().any(|rule| rule.matches(request))
+        }
     }
 }
 
@@ -237,6 +249,7 @@ impl LevelSpec {
             }),
             _ => LimitResponse::Reject,
         };
+
         LevelSpec {
             response,
             shares: read_u32(&part["nominalConcurrencyShares"]).unwrap_or(if exempt { 0 } else { 30 }),

@@ -26,7 +26,8 @@ impl Histogram {
     }
 
     pub fn observe(&mut self, value: f64, weight: u64) {
-        self.counts[self.bounds.iter().take_while(|bound| **bound < value).count()] += weight;
+        let bucket = self.bounds.iter().take_while(|bound| **bound < value).count();
+        self.counts[bucket] += weight;
         self.sum += value * weight as f64;
     }
 
@@ -41,7 +42,7 @@ pub struct SchemaStatistics {
     /// Empty if the entry is unused.
     pub name: String,
     pub dispatched: u64,
-    /// By [`crate::queues::Reason`].
+    /// By [`crate::queues::RejectReason`].
     pub rejected: [u64; 4],
     pub no_accommodation: u64,
     pub waiting_requests: u32,
@@ -107,6 +108,7 @@ impl Default for Utilization {
 }
 
 /// The `Retry-After` of a level. It doubles while at least three requests a second are rejected, and otherwise decays.
+/// Compare upstream's `droppedRequestsTracker`.
 #[derive(Debug, Default)]
 pub struct RetryAfter {
     seconds: u32,
@@ -128,6 +130,7 @@ impl RetryAfter {
             };
             *self = RetryAfter { seconds: next.clamp(1, MAX_RETRY_AFTER), since: now, rejected: 0 };
         }
+
         self.rejected = self.rejected.saturating_add(1);
         self.seconds
     }

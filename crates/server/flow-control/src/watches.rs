@@ -42,6 +42,7 @@ impl WatchTracker {
     pub fn count_interested(&self, write: &Attributes<'_>) -> u32 {
         let keys = scope_keys(write);
         let counts = self.lock();
+        // Without a namespace or a name, neighbouring keys are equal and must count once.
         keys.chunk_by(u64::eq).filter_map(|same| counts.get(&same[0])).sum()
     }
 }
@@ -49,7 +50,9 @@ impl WatchTracker {
 impl Drop for WatchRegistration {
     fn drop(&mut self) {
         let mut counts = self.tracker.lock();
-        if let Some(count) = counts.remove(&self.key).filter(|count| *count > 1) {
+        if let Some(count) = counts.remove(&self.key)
+            && count > 1
+        {
             counts.insert(self.key, count - 1);
         }
     }

@@ -48,16 +48,18 @@ fn length(bytes: &[u8]) -> io::Result<u32> {
     u32::try_from(bytes.len()).map_err(io::Error::other)
 }
 
-/// Appends the record of a change.
-pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>) -> io::Result<()> {
-    let (before_revision, before) =
-        change.before.as_ref().map_or((0, &[][..]), |(at, bytes)| (*at, &bytes[..]));
+fn encode_body(change: &ObjectChange) -> io::Result<Vec<u8>> {
+    let (before_revision, before) = match &change.before {
+        Some((revision, state)) => (*revision, &state[..]),
+        None => (0, &[][..]),
+    };
     let parts = [
         change.user.as_bytes(),
         change.manager.as_bytes(),
         before,
         change.after.as_deref().unwrap_or_default(),
     ];
+
     let mut body = Vec::with_capacity(20 + parts.iter().map(|part| part.len()).sum::<usize>());
     body.put_u64_le(before_revision);
     for part in &parts[..3] {
@@ -66,9 +68,15 @@ pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>)
     for part in parts {
         body.put_slice(part);
     }
-    let body = sealer.seal(&change.key, &body)?;
+    Ok(body)
+}
+
+/// Appends the record of a change.
+pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>) -> io::Result<()> {
+    let body = sealer.seal(&change.key, &encode_body(change)?)?;
     let start = out.len();
     let lengths = [length(change.key.as_bytes())?, length(&body)?];
+
     out.put_slice(MARKER);
     // The checksum is filled in last.
     out.put_u32_le(0);
@@ -79,6 +87,7 @@ pub fn encode(change: &ObjectChange, sealer: &mut Sealer<'_>, out: &mut Vec<u8>)
     out.put_i64_le(change.time.as_second());
     out.put_slice(change.key.as_bytes());
     out.put_slice(&body);
+
     let checksum = crc32fast::hash(&out[start + PREFIX_BYTES..]);
     out[start + MARKER.len()..start + PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
     Ok(())
@@ -93,6 +102,7 @@ pub fn parse(file: &[u8]) -> FileContent<'_> {
         None if file.starts_with(b"skiff-history ") => return FileContent { is_damaged: true, ..content },
         None => file,
     };
+
     let mut skipped = false;
     while !rest.is_empty() {
         match split_record(rest) {
@@ -120,6 +130,7 @@ fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
     let body_length = fields.get_u32_le();
     let revision = fields.get_u64_le();
     let time = fields.get_i64_le();
+
     let (key, rest) = rest.split_at_checked(key_length as usize).ok_or(Defect::CutOff)?;
     let (body, rest) = rest.split_at_checked(body_length as usize).ok_or(Defect::CutOff)?;
     if crc32fast::hash(&bytes[PREFIX_BYTES..bytes.len() - rest.len()]) != checksum {
@@ -128,24 +139,33 @@ fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
     Ok((SealedRecord { key, revision, time, body }, rest))
 }
 
+fn take_bytes(body: &mut Bytes, length: u32) -> Option<Bytes> {
+    let length = length as usize;
+    if length <= body.len() { Some(body.split_to(length)) } else { None }
+}
+
 impl SealedRecord<'_> {
     /// Decrypts the change; `None` if it has another key.
     pub fn open(&self, data_key: &DataKey) -> Option<ObjectChange> {
         let key = String::from_utf8(self.key.to_vec()).ok()?;
         let mut body = Bytes::from(data_key.open(&key, self.body)?);
         let before_revision = body.try_get_u64_le().ok()?;
-        let lengths = [body.try_get_u32_le().ok()?, body.try_get_u32_le().ok()?, body.try_get_u32_le().ok()?];
-        let [user, manager, before] =
-            lengths.map(|length| (length as usize <= body.len()).then(|| body.split_to(length as usize)));
-        let before = before?;
+        let user_length = body.try_get_u32_le().ok()?;
+        let manager_length = body.try_get_u32_le().ok()?;
+        let before_length = body.try_get_u32_le().ok()?;
+
+        let user = take_bytes(&mut body, user_length)?;
+        let manager = take_bytes(&mut body, manager_length)?;
+        let before = take_bytes(&mut body, before_length)?;
+
         Some(ObjectChange {
             key,
             revision: self.revision,
             time: Timestamp::from_second(self.time).ok()?,
-            user: String::from_utf8(user?.to_vec()).ok()?,
-            manager: String::from_utf8(manager?.to_vec()).ok()?,
-            before: (!before.is_empty()).then_some((before_revision, before)),
-            after: (!body.is_empty()).then_some(body),
+            user: String::from_utf8(user.to_vec()).ok()?,
+            manager: String::from_utf8(manager.to_vec()).ok()?,
+            before: if before.is_empty() { None } else { Some((before_revision, before)) },
+            after: if body.is_empty() { None } else { Some(body) },
         })
     }
 }

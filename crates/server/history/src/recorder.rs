@@ -114,6 +114,7 @@ impl Recorder {
                     () = sleep(FLUSH_DELAY) => {}
                 }
             }
+
             match self.flush(false).await {
                 Ok(()) => is_failing = false,
                 Err(error) => {
@@ -137,6 +138,7 @@ impl Recorder {
         let state = self.state.clone();
         let key = self.key().await?;
         let is_complete = self.flush(false).await.is_ok();
+
         let read = move || {
             let _read_guard = read_guard;
             state.read(&key, &query, is_complete)
@@ -149,6 +151,7 @@ impl History for Recorder {
     fn record(&self, change: ObjectChange) {
         let states = change.before.iter().map(|(_, bytes)| bytes).chain(&change.after);
         let size = size_of::<ObjectChange>() + change.user.len() + states.map(Bytes::len).sum::<usize>();
+
         let mut queue = self.state.queue.lock();
         let before = queue.bytes;
         if before > MAX_QUEUE_BYTES {
@@ -158,6 +161,7 @@ impl History for Recorder {
         queue.changes.push(change);
         queue.bytes += size;
         drop(queue);
+
         if before == 0 {
             self.queued.notify_one();
         }
@@ -199,6 +203,7 @@ impl State {
                     "changes are missing from the history: they came faster than they were written"
                 );
             }
+
             let count = changes.len();
             let mut records = Vec::new();
             let mut sealer = key.sealer(count)?;
@@ -212,6 +217,7 @@ impl State {
         } else {
             writer.prune(0, now)?;
         }
+
         if close { outcome.and(writer.close()) } else { outcome }
     }
 
@@ -265,17 +271,15 @@ impl State {
             if newest.is_some_and(|newest| newest <= above_revision) {
                 break;
             }
+
             content.records.retain(|record| {
-                let is_selected = match &query.scope {
-                    HistoryScope::Object(key) => record.key == key.as_bytes(),
-                    HistoryScope::DeletionsBelow(prefix) => record.key.starts_with(prefix.as_bytes()),
-                };
-                is_selected
+                is_in_scope(record.key, &query.scope)
                     && record.time >= oldest
                     && record.revision > above_revision
                     && record.revision < query.below_revision
             });
             content.records.stable_sort_by_key(|record| std::cmp::Reverse(record.revision));
+
             for record in &content.records {
                 if count >= PAGE_CHANGES || out.len() >= PAGE_BYTES {
                     continue_token = Some(last_revision.to_string());
@@ -288,6 +292,7 @@ impl State {
                 if matches!(query.scope, HistoryScope::DeletionsBelow(_)) && change.after.is_some() {
                     continue;
                 }
+
                 if count > 0 {
                     out.push(b',');
                 }
@@ -296,12 +301,20 @@ impl State {
                 last_revision = change.revision;
             }
         }
+
         let rest = json!({
             "continue": continue_token, "complete": is_complete, "confidential": query.is_confidential, "shared": self.is_shared,
         });
         // Without its opening brace, `rest` continues the response's object.
         out.extend_from_slice(format!("],{}", &rest.to_string()[1..]).as_bytes());
         Ok(out.into())
+    }
+}
+
+fn is_in_scope(key: &[u8], scope: &HistoryScope) -> bool {
+    match scope {
+        HistoryScope::Object(wanted) => key == wanted.as_bytes(),
+        HistoryScope::DeletionsBelow(prefix) => key.starts_with(prefix.as_bytes()),
     }
 }
 
@@ -326,6 +339,7 @@ fn write_item(change: &ObjectChange, out: &mut Vec<u8>) {
         "beforeRevision": before_revision,
     });
     out.extend_from_slice(summary.to_string().as_bytes());
+
     // The states are JSON already, so the object is reopened and they are appended without being parsed.
     out.pop();
     for (name, state) in [("before", &before), ("after", &change.after)] {

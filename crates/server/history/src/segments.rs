@@ -41,25 +41,30 @@ pub struct Segment {
     bytes: u64,
 }
 
+impl Segment {
+    /// `None` unless the entry is a regular file named `NUMBER-TIME.log`.
+    fn from_entry(entry: &fs::DirEntry) -> Option<Segment> {
+        let name = entry.file_name();
+        let (number, started) = name.to_str()?.strip_suffix(".log")?.split_once('-')?;
+        let path = entry.path();
+        let bytes = path.lstat().ok().filter(fs::Metadata::is_file)?.len();
+        Some(Segment { path, number: number.parse().ok()?, started: started.parse().ok()?, bytes })
+    }
+}
+
 /// The files in a directory, oldest first. Files of other names are left alone.
 pub fn list(directory: &Path) -> io::Result<VecDeque<Segment>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(VecDeque::new()),
         entries => entries?,
     };
-    let segment = |entry: fs::DirEntry| {
-        let name = entry.file_name();
-        let (number, started) = name.to_str()?.strip_suffix(".log")?.split_once('-')?;
-        let bytes = entry.path().lstat().ok().filter(fs::Metadata::is_file)?.len();
-        Some(Segment {
-            path: entry.path(),
-            number: number.parse().ok()?,
-            started: started.parse().ok()?,
-            bytes,
-        })
-    };
-    let mut segments: Vec<Segment> =
-        entries.collect::<io::Result<Vec<_>>>()?.into_iter().filter_map(segment).collect();
+
+    let mut segments = Vec::new();
+    for entry in entries {
+        if let Some(segment) = Segment::from_entry(&entry?) {
+            segments.push(segment);
+        }
+    }
     segments.stable_sort_by_key(|segment| segment.number);
     Ok(segments.into())
 }
@@ -97,12 +102,15 @@ impl SegmentWriter {
         let max_seconds = self.limits.segment_seconds();
         let capacity = self.prune(size + FILE_HEADER.len() as u64, now)?;
         let max_bytes = MAX_SEGMENT_BYTES.min(capacity / u64::from(MIN_SEGMENTS));
+
         let last = self.segments.as_ref().and_then(VecDeque::back);
         let number = last.map_or(1, |last| last.number.saturating_add(1));
-        if last.is_some_and(|last| last.bytes >= max_bytes || now.saturating_sub(last.started) >= max_seconds)
+        if let Some(last) = last
+            && (last.bytes >= max_bytes || now.saturating_sub(last.started) >= max_seconds)
         {
             self.close()?;
         }
+
         let segments = self.segments.get_or_insert_default();
         let file = match &mut self.open {
             Some(file) => file,
@@ -114,6 +122,7 @@ impl SegmentWriter {
                 closed.insert(file)
             }
         };
+
         file.write_all(records)?;
         if let Some(last) = segments.back_mut() {
             last.bytes += size;
@@ -131,9 +140,11 @@ impl SegmentWriter {
         if total + incoming == 0 {
             return Ok(0);
         }
+
         let disk = offload::in_place(|| rustix::fs::statvfs(&self.directory))?;
         let free = disk.f_bavail.saturating_mul(disk.f_frsize);
         let capacity = self.limits.max_bytes.min(free.saturating_add(total) / FREE_SPACE_PARTS);
+
         // A record that can never fit must not evict all others.
         let needed = if incoming > capacity { 0 } else { incoming };
         let lifetime = self.limits.max_age_seconds.saturating_add(self.limits.segment_seconds());
@@ -149,6 +160,7 @@ impl SegmentWriter {
         if segments.is_empty() {
             self.open = None;
         }
+
         if incoming > capacity {
             let why = format!("{incoming} bytes exceed --history-max-size or a tenth of the free disk space");
             return Err(io::Error::new(ErrorKind::StorageFull, why));

@@ -197,7 +197,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "settings",
         ],
     ),
-    ("join", &["api-machinery", "api-client", "controllers", "data-dir", "pki"]),
+    ("join", &["api-machinery", "api-client", "controllers", "data-dir", "pki", "pod-rules"]),
     (
         "local-cluster",
         &[

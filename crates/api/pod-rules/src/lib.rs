@@ -13,6 +13,7 @@ pub mod labels;
 pub mod local_path;
 pub mod node_problems;
 pub mod node_services;
+pub mod node_status;
 pub mod partial;
 pub mod ports;
 pub mod qos;

@@ -18,6 +18,7 @@ use api_machinery::shell::ShellCommand;
 use clap::{Args, ValueEnum};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
+use pod_rules::node_status::is_ready;
 use small_code::SpawnBoxed;
 
 use crate::authority::AuthorityFollower;
@@ -418,11 +419,6 @@ fn check_skew(server: &str) -> Result<()> {
         }
         Skew::Refused(message) => bail!("{message}"),
     }
-}
-
-fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.as_ref().and_then(|status| status.conditions.as_ref());
-    conditions.into_iter().flatten().any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// The traffic that goes through tunnels from servers to nodes.

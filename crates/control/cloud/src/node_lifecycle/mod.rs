@@ -21,11 +21,12 @@ use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{DeleteParams, Patch, PatchParams, Preconditions};
 use offload::Mutex;
+use pod_rules::node_status::is_ready;
 use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::informers::Informers;
-use crate::node::plan::{is_ready, node_ref, taints};
+use crate::node::plan::{node_ref, taints};
 use crate::provider::{InstanceState, Provider};
 use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 use plan::Action;

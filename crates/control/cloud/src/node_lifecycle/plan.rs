@@ -1,9 +1,10 @@
 //! Decides what to do with a Node, given the state of its instance. Pure.
 
 use k8s_openapi::api::core::v1::Node;
+use pod_rules::node_status::is_ready;
 use serde_json::{Value, json};
 
-use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_ready, is_uninitialized, taints};
+use crate::node::plan::{SHUTDOWN_TAINT, has_taint, is_uninitialized, taints};
 use crate::provider::InstanceState;
 
 /// The change to make to a Node.

@@ -10,10 +10,11 @@ use std::rc::Rc;
 use api_client::ObjectKey;
 use k8s_openapi::api::core::v1::{Node, Service, ServicePort, ServiceSpec};
 use pod_rules::node_services::{ingress, is_on_node_addresses};
+use pod_rules::node_status::is_ready;
 use small_code::{CollectBTree, StableSort};
 
 use super::settings::ReservedPort;
-use crate::node::plan::{addresses, is_ready, label};
+use crate::node::plan::{addresses, label};
 
 const EXCLUDE_LABEL: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 /// Once a node has this label, only nodes with the value `true` are used. The names are k3s's.

@@ -20,6 +20,7 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 use kube::api::{Patch, PatchParams};
 use parking_lot::Mutex;
+use pod_rules::node_status;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::is_ready;
 use serde_json::json;
@@ -244,7 +245,7 @@ impl Monitor {
             }
         }
 
-        if plan::is_ready(&node) && !plan::is_ready(&current) {
+        if node_status::is_ready(&node) && !node_status::is_ready(&current) {
             self.recorder.event(
                 &reference(&*current),
                 EventType::Normal,

@@ -39,11 +39,6 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     conditions.iter().find(|condition| condition.type_ == kind)
 }
 
-/// Whether the node reports that it is ready.
-pub fn is_ready(node: &Node) -> bool {
-    condition(node, "Ready").is_some_and(|condition| condition.status == "True")
-}
-
 /// The node's taints.
 pub fn taints(node: &Node) -> &[Taint] {
     node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default()

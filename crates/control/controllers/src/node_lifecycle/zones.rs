@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Node;
+use pod_rules::node_status::is_ready;
 use small_code::CollectBTree;
 use tokio::time::Instant;
 
-use super::plan::is_ready;
 use super::policy::{Policy, interval};
 
 /// The label of a node that does not count towards its zone's health, such as a server that stays up when all workers are cut

@@ -9,6 +9,7 @@ use api_client::ObjectKey;
 use host::arp::MacAddress;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
+use pod_rules::node_status::is_ready;
 use sha2::{Digest, Sha256};
 use small_code::{CollectBTree, StableSort};
 
@@ -148,11 +149,6 @@ fn rank_nodes(
         (!node.is_ready, Sha256::digest(format!("{address} {}", node.name)))
     });
     ranking
-}
-
-fn is_ready(node: &Node) -> bool {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// The nodes with ready endpoints; if there is none anywhere, those whose endpoints still serve while they terminate.

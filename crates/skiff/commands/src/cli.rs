@@ -138,7 +138,12 @@ pub fn parse(words: &[OsString]) -> Result<Flags, clap::Error> {
         _ => return Err(error),
     };
     // Only those who ask for help pay for arranging it.
-    Err(crate::help::command().try_get_matches_from(words).err().unwrap_or(error))
+    Err(help_command().try_get_matches_from(words).err().unwrap_or(error))
+}
+
+/// The command line with its help grouped by task.
+pub fn help_command() -> clap::Command {
+    crate::help::arrange(Flags::command())
 }
 
 #[derive(Subcommand)]

@@ -120,7 +120,7 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
 
 fn run(command: Command) -> Result<()> {
     if let Command::Tool(tool) = command {
-        return tool.run(help::command, settings::config_file::data_dir);
+        return tool.run(cli::help_command, settings::config_file::data_dir);
     }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = command {

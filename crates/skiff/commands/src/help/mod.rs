@@ -5,9 +5,7 @@
 #[cfg(test)]
 mod tests;
 
-use clap::{Command, CommandFactory as _};
-
-use crate::cli::Flags;
+use clap::Command;
 
 const COMMANDS: &str = include_str!("commands.txt");
 const NODE_FLAGS: &str = include_str!("node_flags.txt");
@@ -29,8 +27,8 @@ fn sections(table: &'static str) -> Vec<Section> {
 }
 
 /// The command line as it is shown to a person. It parses the same words as the plain one.
-pub fn command() -> Command {
-    let program = Flags::command().max_term_width(MAX_WIDTH).mut_subcommands(arrange_subcommand);
+pub fn arrange(program: Command) -> Command {
+    let program = program.max_term_width(MAX_WIDTH).mut_subcommands(arrange_subcommand);
 
     let groups = render_command_groups(&program);
     let template =

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use clap::CommandFactory as _;
 use clap::error::ErrorKind;
 
 use super::*;
+use crate::cli::Flags;
 
 fn names_in(table: &'static str) -> BTreeSet<&'static str> {
     sections(table).iter().flat_map(|section| section.body.split_whitespace()).collect()

@@ -1,5 +1,7 @@
 //! Computes the patches that bring a Node in line with its instance. Pure.
 
+use std::net::IpAddr;
+
 use k8s_openapi::api::core::v1::{Node, NodeAddress, Taint};
 use serde_json::{Value, json};
 use small_code::StableSort;
@@ -97,13 +99,15 @@ fn node_patch(node: &Node, metadata: &InstanceMetadata) -> Option<Value> {
 fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(String, String)>, ProviderError> {
     let annotations = node.metadata.annotations.as_ref();
     let mut wanted = cloud.to_vec();
-    if let Some(provided) = annotations.and_then(|annotations| annotations.get(PROVIDED_IP_ANNOTATION)) {
-        if !cloud.iter().any(|(_, address)| address == provided) {
+    let annotation = annotations.and_then(|annotations| annotations.get(PROVIDED_IP_ANNOTATION));
+    // A dual-stack node has two. Each moves to the front, so the first one is moved last.
+    for provided in annotation.into_iter().flat_map(|list| list.rsplit(',')) {
+        if !cloud.iter().any(|(_, address)| is_same_ip(address, provided)) {
             let message =
                 format!("failed to get node address from cloud provider that matches ip: {provided}");
             return Err(ProviderError::Permanent(message));
         }
-        wanted.stable_sort_by_key(|(_, address)| address != provided);
+        wanted.stable_sort_by_key(|(_, address)| !is_same_ip(address, provided));
     }
 
     // Like upstream's `updateNodeAddress`, keep the kubelet's host name if the cloud reports none.
@@ -113,6 +117,11 @@ fn wanted_addresses(node: &Node, cloud: &[(String, String)]) -> Result<Vec<(Stri
         wanted.push((hostname.type_.clone(), hostname.address.clone()));
     }
     Ok(wanted)
+}
+
+/// An IPv6 address has several spellings.
+fn is_same_ip(left: &str, right: &str) -> bool {
+    left.parse::<IpAddr>().is_ok_and(|left| right.trim().parse() == Ok(left))
 }
 
 /// Each value also gets its deprecated beta label, as in upstream's `getNodeModifiersFromCloudProvider`.

@@ -90,3 +90,15 @@ fn the_provided_node_ip_comes_first_or_is_an_error() {
     let error = plan(&reported("192.0.2.1"), &metadata()).expect_err("refused");
     assert!(error.to_string().ends_with("matches ip: 192.0.2.1"), "{error}");
 }
+
+#[test]
+fn both_provided_addresses_of_a_dual_stack_node_come_first() {
+    let annotations = json!({"alpha.kubernetes.io/provided-node-ip": "2001:db8::1,198.51.100.1"});
+    let node = node(json!({"metadata": {"name": "n1", "annotations": annotations}}));
+    let mut metadata = metadata();
+    metadata.addresses.push(("InternalIP".into(), "2001:db8:0:0:0:0:0:1".into()));
+
+    let patch = plan(&node, &metadata).expect("a plan").status.expect("addresses");
+    assert_eq!(patch["status"]["addresses"][0]["address"], "2001:db8:0:0:0:0:0:1");
+    assert_eq!(patch["status"]["addresses"][1]["address"], "198.51.100.1");
+}

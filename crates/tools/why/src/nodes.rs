@@ -85,6 +85,8 @@ pub fn problems(node: &Node) -> Vec<Cause> {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let problems = conditions.filter(|condition| match condition.type_.as_str() {
         "Ready" => condition.status != "True",
+        // k3s sets this on its healthy servers.
+        "EtcdIsVoter" => false,
         _ => condition.status == "True",
     });
     problems.take(MAX_PARTS).map(condition_cause).collect()
@@ -109,5 +111,21 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
         }
         // Any other type could pass for a heading.
         (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_voting_member_of_etcd_is_no_problem() {
+        for (kind, expected) in [("EtcdIsVoter", 0), ("KernelDeadlock", 1)] {
+            let node = json!({"status": {"conditions": [{"type": kind, "status": "True"}]}});
+            let node: Node = serde_json::from_value(node).expect("a Node");
+            assert_eq!(problems(&node).len(), expected, "{kind}");
+        }
     }
 }

@@ -182,9 +182,31 @@ fn parent_causes(snapshot: &ClusterSnapshot, route: &Value, parent: &Value) -> V
             route,
             Cause::new(text!("Gateway {} has not accepted it", name)),
         ));
+    } else if let Some(gateway) = GATEWAY.get(snapshot, namespace, name)
+        && has_only_unused_problems(snapshot, &gateway, parent)
+    {
+        return causes;
     }
     causes.push(Reference::object("gateways.gateway.networking.k8s.io", namespace, name));
     causes
+}
+
+/// Whether the Gateway has broken listeners, and the parent reference selects none of them.
+fn has_only_unused_problems(snapshot: &ClusterSnapshot, gateway: &Value, parent: &Value) -> bool {
+    let mut has_problems = false;
+    for listener in gateway.array_at("/spec/listeners").iter().take(MAX_PARTS) {
+        if listener_causes(snapshot, gateway, listener).is_empty() {
+            continue;
+        }
+
+        let selects_name = parent["sectionName"].is_null() || parent["sectionName"] == listener["name"];
+        let selects_port = parent["port"].is_null() || parent["port"] == listener["port"];
+        if selects_name && selects_port {
+            return false;
+        }
+        has_problems = true;
+    }
+    has_problems
 }
 
 fn missing_gateway(snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> Cause {
@@ -239,4 +261,27 @@ fn is_kind(reference: &Value, usual: &str) -> bool {
 
 fn namespace_of<'a>(reference: &'a Value, referrer: &'a Value) -> &'a str {
     reference["namespace"].as_str().unwrap_or(meta::namespace(referrer))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_broken_listener_matters_only_to_the_routes_that_select_it() {
+        let refused = json!({"type": "Accepted", "status": "False", "reason": "PortUnavailable"});
+        let gateway = json!({
+            "spec": {"listeners": [{"name": "web", "port": 8000}, {"name": "secure", "port": 443}]},
+            "status": {"listeners": [{"name": "secure", "conditions": [refused]}]},
+        });
+
+        let parents = [json!({"sectionName": "web"}), json!({"port": 8000}), json!({"port": 443}), json!({})];
+        let snapshot = ClusterSnapshot::default();
+        assert_eq!(
+            parents.map(|parent| has_only_unused_problems(&snapshot, &gateway, &parent)),
+            [true, true, false, false]
+        );
+    }
 }

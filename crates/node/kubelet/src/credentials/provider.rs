@@ -136,8 +136,13 @@ struct Response {
     kind: String,
     cache_key_type: CacheKeyType,
     cache_duration: Option<String>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "logins_or_null")]
     auth: BTreeMap<String, Login>,
+}
+
+/// Go writes a map that was never filled as null.
+fn logins_or_null<'de, D: serde::Deserializer<'de>>(input: D) -> Result<BTreeMap<String, Login>, D::Error> {
+    Ok(Option::deserialize(input)?.unwrap_or_default())
 }
 
 #[derive(Deserialize, Clone, Copy)]
@@ -464,5 +469,12 @@ mod tests {
             assert!(node.credentials(&pod("p", None), "a.example/x").await.is_empty());
             assert_eq!(node.requested("image"), ["a.example/x"]);
         }
+    }
+
+    #[test]
+    fn a_response_may_have_null_for_no_logins() {
+        let text = r#"{"cacheKeyType": "Global", "auth": null}"#;
+        let response: Response = serde_json::from_str(text).expect("a response");
+        assert!(response.auth.is_empty());
     }
 }

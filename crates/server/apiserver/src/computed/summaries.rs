@@ -110,8 +110,23 @@ impl SummaryCache {
     }
 
     async fn of_node(&self, kubelets: &KubeletClient, node: String) -> Option<(String, Arc<Summary>)> {
-        let summary = self.entry_of(&node).get_or_init(|| fetch_or_log(kubelets, &node)).await.clone()?;
+        let summary = self.get_or_fetch(&node, fetch_or_log(kubelets, &node)).await?;
         Some((node, summary))
+    }
+
+    async fn get_or_fetch(
+        &self,
+        node: &str,
+        fetch: impl Future<Output = Option<Arc<Summary>>>,
+    ) -> Option<Arc<Summary>> {
+        let entry = self.entry_of(node);
+        let fetch_and_renew = async {
+            let summary = fetch.await;
+            // A fetch can take longer than an entry lives, so its age counts from the end.
+            self.0.lock().insert(node.to_owned(), (Instant::now(), entry.clone()));
+            summary
+        };
+        entry.get_or_init(|| fetch_and_renew).await.clone()
     }
 }
 
@@ -166,5 +181,16 @@ mod tests {
         let [first, second] = summary.pods.as_slice() else { panic!("two pods") };
         assert_eq!((first.pod_ref.uid.as_str(), first.containers[0].name.as_str()), ("u", "c"));
         assert!(first.containers[0].usage.memory.is_none() && second.containers.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_kubelet_that_hung_is_not_asked_again_at_once() {
+        let cache = SummaryCache::default();
+        let respond = async || Some(Arc::new(Summary::default()));
+        cache.get_or_fetch("a", tokio::time::sleep(REQUEST_TIMEOUT).map(|()| None)).await;
+        assert!(cache.get_or_fetch("a", respond()).await.is_none());
+
+        tokio::time::sleep(CACHE_TTL).await;
+        assert!(cache.get_or_fetch("a", respond()).await.is_some());
     }
 }

@@ -1,6 +1,7 @@
 //! RuntimeClass lookup.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use anyhow::bail;
 use api_client::Api;
@@ -9,8 +10,11 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Client;
 use offload::Mutex;
 
-use crate::api::with_request_timeout;
+use crate::api::{RequestError, with_request_timeout};
 use crate::pod::spec;
+
+/// How long a known class may delay a container while the API server does not respond.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct RuntimeClassManager {
     pub client: Client,
@@ -27,7 +31,14 @@ impl RuntimeClassManager {
         let known = self.handlers.lock().get(class).cloned();
 
         let api = Api::<RuntimeClass>::all(self.client.clone());
-        let handler = match (with_request_timeout(api.get_opt(class)).await, known) {
+        let request = with_request_timeout(api.get_opt(class));
+        let response = if known.is_some() {
+            tokio::time::timeout(REFRESH_TIMEOUT, request).await.unwrap_or(Err(RequestError::TimedOut))
+        } else {
+            request.await
+        };
+
+        let handler = match (response, known) {
             (Ok(Some(runtime_class)), _) => runtime_class.handler,
             (_, Some(known)) => known,
             (Ok(None), None) => bail!("failed to get runtime handler: RuntimeClass {class:?} not found"),

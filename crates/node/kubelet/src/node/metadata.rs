@@ -1,5 +1,7 @@
 //! The labels and annotations of its Node that the kubelet keeps current. Pure.
 
+use std::collections::BTreeMap;
+
 use host::system::Machine;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use pod_rules::volumes::annotation;
@@ -7,6 +9,19 @@ use serde_json::{Value, json};
 
 use super::cloud::{self, PROVIDED_IP_ANNOTATION};
 use crate::config::Config;
+
+/// Upstream's controller manager attaches volumes only to nodes with this annotation.
+pub(super) const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+
+/// The patch that gives an existing Node what a new one would be registered with, if it lacks any of that.
+pub(super) fn registration_patch(labels: &BTreeMap<String, String>, stored: &ObjectMeta) -> Option<Value> {
+    let stored_labels = stored.labels.clone().unwrap_or_default();
+    let has_labels = labels.iter().all(|(key, value)| stored_labels.get(key) == Some(value));
+    if has_labels && annotation(stored, CONTROLLER_ATTACHES) == Some("true") {
+        return None;
+    }
+    Some(json!({"metadata": {"labels": labels, "annotations": {CONTROLLER_ATTACHES: "true"}}}))
+}
 
 /// The patch of the Node's metadata, if one is needed.
 pub(super) fn patch(config: &Config, machine: &Machine, stored: &ObjectMeta) -> Option<Value> {

@@ -23,7 +23,6 @@ use host::system::{Disk, Machine};
 use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Patch, PatchParams, PostParams};
-use serde_json::json;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
@@ -47,8 +46,6 @@ const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
 /// How long a node stays Ready after a kubelet restart without a response from the runtime.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Upstream's controller manager attaches volumes only to nodes with this annotation.
-const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
 
 /// A restore of Skiff's store advances the resourceVersion by at least this, as upstream advises for a restore of etcd.
 const RESTORE_REVISION_JUMP: u64 = 1_000_000_000;
@@ -356,7 +353,7 @@ impl NodeStatusManager {
         }
         let labels = status::node_labels(&self.config, &facts.machine);
         let mut annotations = cloud::annotations(&self.config).unwrap_or_default();
-        annotations.insert(CONTROLLER_ATTACHES.to_owned(), "true".to_owned());
+        annotations.insert(metadata::CONTROLLER_ATTACHES.to_owned(), "true".to_owned());
         let node = Node {
             metadata: ObjectMeta {
                 name: Some(self.config.node_name.clone()),
@@ -383,19 +380,36 @@ impl NodeStatusManager {
             }
             // A webhook fails the request while its pod, which may be one of this node, does not run.
             Err(kube::Error::Api(status)) if status.code == 500 => {
-                return api.get_opt(&self.config.node_name).await?.ok_or(kube::Error::Api(status));
+                let known = api.get_opt(&self.config.node_name).await?.ok_or(kube::Error::Api(status))?;
+                if let Some(patch) = metadata::registration_patch(&labels, &known.metadata) {
+                    self.patch_in_background(patch);
+                }
+                return Ok(known);
             }
             other => return other,
         }
 
         let known = api.get(&self.config.node_name).await?;
-        let stored_labels = known.metadata.labels.clone().unwrap_or_default();
-        let attaches = pod_rules::volumes::annotation(&known.metadata, CONTROLLER_ATTACHES) == Some("true");
-        if attaches && labels.iter().all(|(key, value)| stored_labels.get(key) == Some(value)) {
-            return Ok(known);
-        }
-        let patch = json!({"metadata": {"labels": labels, "annotations": {CONTROLLER_ATTACHES: "true"}}});
+        let Some(patch) = metadata::registration_patch(&labels, &known.metadata) else { return Ok(known) };
         api.patch(&self.config.node_name, &PatchParams::default(), &Patch::Merge(patch)).await
+    }
+
+    /// Retries a patch of the Node until it is accepted, without holding up the node's pods.
+    fn patch_in_background(&self, patch: serde_json::Value) {
+        let api = Api::<Node>::all(self.context.client.clone());
+        let name = self.config.node_name.clone();
+        let patch = Patch::Merge(patch);
+
+        let retries = async move {
+            let mut backoff = RETRY;
+            while let Err(error) =
+                with_request_timeout(api.patch(&name, &PatchParams::default(), &patch)).await
+            {
+                tracing::warn!(%error, "failed to set the node's labels; retrying");
+                backoff.wait().await;
+            }
+        };
+        self.context.tasks.spawn_boxed(self.context.shutdown.clone().run_until_cancelled_owned(retries));
     }
 
     async fn patch_status(

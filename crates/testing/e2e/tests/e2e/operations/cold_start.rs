@@ -12,10 +12,10 @@ struct Machines<'a> {
 }
 
 impl Machines<'_> {
-    fn power_on(&self) {
+    fn power_on(&self, start: &str) {
         let flags = |machine: &Neighbour<'_>| {
             format!(
-                "--data-dir {} --cgroup-root {} --disable-self-test",
+                "--data-dir {} --cgroup-root {} --disable-self-test --node-label start={start}",
                 machine.data().display(),
                 machine.cgroup()
             )
@@ -63,7 +63,7 @@ fn a_power_cut_and_a_restore_do_not_wait_for_webhooks() {
         server: Neighbour::connect(&network, "server", "172.30.0.11"),
         agent: Neighbour::connect(&network, "agent", "172.30.0.12"),
     };
-    machines.power_on();
+    machines.power_on("first");
     until(60, "both nodes have joined", || {
         machines.kubectl("get node/server node/agent serviceaccount/default").is_ok()
     });
@@ -83,7 +83,7 @@ fn a_power_cut_and_a_restore_do_not_wait_for_webhooks() {
     let snapshot = format!("{}/cluster.snapshot", network.state().display());
     machines.server.inside(&format!("{} snapshot save --data-dir {data_dir} {snapshot}", binary().display()));
     machines.power_off();
-    machines.power_on();
+    machines.power_on("power-cut");
     machines.wait_until_serving();
 
     // As onto a new disk, where the server has to create a token again.
@@ -92,9 +92,14 @@ fn a_power_cut_and_a_restore_do_not_wait_for_webhooks() {
         "set -e; rm -r {data_dir}/server; {} snapshot restore --data-dir {data_dir} {snapshot}; rm -f {data_dir}/server/node-token",
         binary().display()
     ));
-    machines.power_on();
+    machines.power_on("restore");
     machines.wait_until_serving();
     users_get_no_exemption(&machines);
+
+    machines.kubectl(&format!("delete -f {WEBHOOKS}")).expect("the webhooks are deleted");
+    until(90, "the nodes have the labels that the webhooks held back", || {
+        machines.kubectl("get nodes -l start=restore -o name").is_ok_and(|nodes| nodes.lines().count() == 2)
+    });
 }
 
 fn a_healthy_start_logs_no_warning(machines: &Machines<'_>) {

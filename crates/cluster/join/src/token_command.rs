@@ -117,7 +117,8 @@ async fn print_join_command(client: &kube::Client, data_dir: &Path, token: &str)
     Ok(())
 }
 
-fn generate_token(entropy: &Entropy) -> String {
+/// A random bootstrap token.
+pub fn generate_token(entropy: &Entropy) -> String {
     format!("{}.{}", random_text(entropy, 6), random_text(entropy, 16))
 }
 
@@ -213,13 +214,13 @@ pub(crate) async fn read_cluster_info(client: &kube::Client) -> Result<(String, 
     Ok((server.to_owned(), authority.context("cluster-info holds no CA")?))
 }
 
-/// Creates a token that does not expire and writes `server/node-token`, unless that file exists. A deleted token is not
-/// created again.
+/// Makes `token` valid without expiry and writes `server/node-token`, unless that file exists. A deleted token is not
+/// created again. After a failure, call it again with the same token.
 pub async fn create_node_token(
     client: &kube::Client,
     data_dir: &Path,
     authority: &str,
-    entropy: &Entropy,
+    token: &str,
 ) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
     if let Ok(found) = path.stat() {
@@ -229,12 +230,15 @@ pub async fn create_node_token(
         return Ok(());
     }
 
-    let token = generate_token(entropy);
-    let secret = token_secret(&token, None, "created at the server's first start")?;
+    let secret = token_secret(token, None, "created at the server's first start")?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
-    secrets.create(&PostParams::default(), &secret).await.context("cannot create the node token")?;
+    match secrets.create(&PostParams::default(), &secret).await {
+        Ok(_) => {}
+        Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => {}
+        Err(error) => return Err(error).context("cannot create the node token"),
+    }
 
-    let text = format!("{}\n", JoinToken::with_ca_hash(&token, authority));
+    let text = format!("{}\n", JoinToken::with_ca_hash(token, authority));
     pki::write_private(&path, text.as_bytes()).context("cannot create the node token")
 }
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use api_client::Context;
-use join::token_command::create_node_token;
+use join::token_command::{create_node_token, generate_token};
 use transport::retry::Backoff;
 
 const RETRY: Backoff = Backoff::from_millis(1000, 30_000);
@@ -17,7 +17,8 @@ pub async fn create(
     data_dir: PathBuf,
     authority: String,
 ) -> impl Future<Output = Result<()>> {
-    let mut outcome = create_node_token(&context.client, &data_dir, &authority, &context.entropy).await;
+    let token = generate_token(&context.entropy);
+    let mut outcome = create_node_token(&context.client, &data_dir, &authority, &token).await;
 
     async move {
         let retry = async {
@@ -25,7 +26,7 @@ pub async fn create(
             while let Err(error) = outcome {
                 tracing::error!(error = format!("{error:#}"), "agents cannot join yet; retrying");
                 backoff.wait().await;
-                outcome = create_node_token(&context.client, &data_dir, &authority, &context.entropy).await;
+                outcome = create_node_token(&context.client, &data_dir, &authority, &token).await;
             }
         };
         context.shutdown.run_until_cancelled(retry).await;

@@ -5,8 +5,6 @@
 
 const PREFIX: &str = "ApiError: ";
 const DUMP_START: &str = " (Status { status: ";
-/// In a quoted value of a log record, the dump's quotes are escaped once more, so they are not parsed.
-const DUMP_END: &str = " })";
 /// Users' text may imitate any number of them.
 const MAX_DUMPS: usize = 16;
 
@@ -29,16 +27,17 @@ fn remove_first_dump(text: &str) -> Option<String> {
     Some([before, message, after].concat())
 }
 
-/// The text after the dump. A nested struct ends like the dump, but a further field or another end follows it.
-fn skip_dump(mut rest: &str) -> Option<&str> {
-    loop {
-        rest = rest.split_once(DUMP_END)?.1;
-        let is_nested = rest.starts_with(DUMP_END)
-            || [", reason: ", ", details: "].iter().any(|field| rest.starts_with(field));
-        if !is_nested {
-            return Some(rest);
-        }
+/// The text after the dump, whose end is found by its last fields. Its quotes cannot be parsed: in a quoted value of a log
+/// record they are escaped once more.
+fn skip_dump(dump: &str) -> Option<&str> {
+    let (_, details) = dump.split_once(", details: ")?;
+    if let Some(rest) = details.strip_prefix("None })") {
+        return Some(rest);
     }
+
+    let (_, last_field) = details.split_once(", retry_after_seconds: ")?;
+    let (_, rest) = last_field.split_once(" }) })")?;
+    Some(rest)
 }
 
 #[cfg(test)]
@@ -49,7 +48,8 @@ mod tests {
 
     #[test]
     fn only_the_message_of_a_response_remains() {
-        let details = json!({"name": "web", "causes": [{"reason": "a", "message": "b", "field": "c"}]});
+        let details =
+            json!({"name": "web", "causes": [{"reason": "a", "message": "f({ b })", "field": "c"}]});
         for details in [json!(null), details] {
             let status = json!({"status": "Failure", "code": 404, "reason": "NotFound", "message": "no \"web\"", "metadata": {}, "details": details});
             let error = kube::Error::Api(serde_json::from_value(status).expect("a Status"));

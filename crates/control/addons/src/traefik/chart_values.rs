@@ -214,7 +214,9 @@ impl Builder {
             let mut values = json!({"ports": {"metrics": {"port": METRICS_PORT}}});
             overlay(&mut values, &self.values);
             self.values = values;
-            self.flags.push("--metrics.prometheus.entrypoint=metrics".to_owned());
+            if !self.values["ports"]["metrics"]["port"].is_null() {
+                self.flags.push("--metrics.prometheus.entrypoint=metrics".to_owned());
+            }
         }
     }
 
@@ -258,7 +260,7 @@ impl Builder {
             }
             // The port's `http` has no default of its own, and must not take those of `tls` with it.
             take_if(&mut port, "http", Value::is_null);
-            for (flag, value) in take_listed(&mut port, &self.table["portFlags"]) {
+            for (flag, value) in nulls_first(take_listed(&mut port, &self.table["portFlags"])) {
                 self.set_flag(&format!("{prefix}.{flag}"), &value);
             }
             self.values["ports"][name] = port;
@@ -275,12 +277,13 @@ impl Builder {
             self.set_flag("providers.kubernetesingress.ingressendpoint.publishedservice", published);
         }
         let fields = take(&mut self.values, "logs.access.fields.general").unwrap_or_default();
-        self.set_flag("accesslog.fields", &fields);
-
+        let mut flags = vec![("accesslog.fields".to_owned(), fields)];
         for (name, resolver) in take_map(&mut self.values, "certResolvers") {
-            self.set_flag(&format!("certificatesresolvers.{name}.acme"), &resolver);
+            flags.push((format!("certificatesresolvers.{name}.acme"), resolver));
         }
-        for (flag, value) in take_listed(&mut self.values, &self.table["flags"]) {
+        flags.extend(take_listed(&mut self.values, &self.table["flags"]));
+
+        for (flag, value) in nulls_first(flags) {
             self.set_flag(&flag, &value);
         }
         for path in ["globalArguments", "additionalArguments"] {
@@ -363,6 +366,13 @@ fn take_redirection(port: &mut Value, ports: &Map<String, Value>) -> Option<Valu
     let exposed = ports.get(target.str_or_empty()).and_then(|port| port.get("exposedPort"));
     redirection["to"] = exposed.map_or(target, |number| format!(":{}", text(number)).into());
     Some(redirection)
+}
+
+/// Two values can stand for one flag. The one that is null removes the default, but not what the other sets.
+fn nulls_first(flags: Vec<(String, Value)>) -> Vec<(String, Value)> {
+    let (mut nulls, others): (Vec<_>, Vec<_>) = flags.into_iter().partition(|(_, value)| value.is_null());
+    nulls.extend(others);
+    nulls
 }
 
 fn object(api_version: &str, kind: &str, name: &str, spec: Value) -> Value {

@@ -71,3 +71,17 @@ fn values_of_the_wrong_shape_are_reported() {
         assert!(preview.problems.concat().contains("but these: gateway"), "{values}");
     }
 }
+
+#[test]
+fn an_empty_key_does_not_erase_what_its_alias_sets() {
+    let values = "
+        ports: {websecure: {http: {middlewares: [auth@file]}, middlewares: null}, metrics: null}
+        metrics: {prometheus: {}}
+        certResolvers: {own: {email: a@example.com}}
+        certificatesResolvers: null";
+    let deployment = spec(&preview(&[values], ""), "Deployment").to_string();
+
+    assert!(deployment.contains("middlewares=auth@file"), "{deployment}");
+    assert!(deployment.contains("own.acme.email=a@example.com"), "{deployment}");
+    assert!(!deployment.contains("entrypoint=metrics"), "{deployment}");
+}

@@ -56,6 +56,8 @@ pub struct Dependencies {
     pub rehearse: Rehearse,
 }
 
+const REHEARSE_BY_HAND: &str = "Before you stop the old cluster, import into another --data-dir and try a server with --disable-agent on it.";
+
 /// Runs the command.
 pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
     let target = Target::open(&flags.data_dir);
@@ -75,9 +77,14 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
     check_complete(&copy, &flags.skip_unreadable)?;
     let plan = plan::plan(&copy)?;
 
-    let hostname = host::system::machine().context("cannot read the hostname")?.hostname;
-    let first_server = report::find_first_server(&copy.objects, &hostname.to_lowercase());
-    let machine = read_machine(&first_server, &flags.data_dir);
+    let hostname = host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase();
+    let first_server = report::find_first_server(&copy.objects, &hostname);
+    let mut machine = read_machine(&first_server, &flags.data_dir);
+    // The settings of an agent, or of a workstation's own k3s, must not end up in a server's.
+    if report::is_elsewhere(&first_server, &hostname) {
+        machine.has_k3s = false;
+        machine.k3s_arguments.clear();
+    }
     let mut report = Report::new(&copy, &plan, &first_server, &machine, &dependencies.program)?;
     report.concerns.extend(check_component_args(&report.configurations[0], &dependencies));
 
@@ -85,9 +92,11 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
         report.unchecked.push("Whether every workload starts; --dry-run rehearses that.".to_owned());
     } else {
         match (dependencies.rehearse)(&copy, &plan).await {
-Ok(concerns) => report.concerns.extend(concerns),
-Err(error) => report.concerns.push(Concern::new(format!("The rehearsal has failed: {error:#}."), "Before you stop the old cluster, import into another --data-dir and try a server with --disable-agent on it.")),
-}
+            Ok(concerns) => report.concerns.extend(concerns),
+            Err(error) => report
+                .concerns
+                .push(Concern::new(format!("The rehearsal has failed: {error:#}."), REHEARSE_BY_HAND)),
+        }
     }
 
     report.print(&copy, &plan, flags.dry_run);

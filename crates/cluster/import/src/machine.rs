@@ -82,7 +82,12 @@ impl Machine {
             ..Machine::default()
         };
 
-        for step in [Self::read_environment, Self::read_settings, Self::find_uncopied_files] {
+        for step in [
+            Self::read_environment,
+            Self::read_skiff_settings,
+            Self::read_k3s_settings,
+            Self::find_uncopied_files,
+        ] {
             if let Err(error) = step(&mut machine, locations) {
                 machine.unreadable.push(format!("{error:#}"));
             }
@@ -90,9 +95,12 @@ impl Machine {
         machine
     }
 
-    fn read_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
+    fn read_skiff_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
         self.skiff_settings = config_file::values(locations.skiff_config)?;
+        Ok(())
+    }
 
+    fn read_k3s_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
         for (name, values) in config_file::values(&locations.root.join("etc/rancher/k3s/config.yaml"))? {
             for value in values {
                 self.k3s_arguments.push(Argument::new(&name, &value));

@@ -29,11 +29,17 @@ pub fn find_first_server(objects: &Objects, own_name: &str) -> Value {
         return Value::Null;
     }
 
-    // k3s records the hostname, which need not be the node's name.
-    let is_own = |node: &Value| {
-        meta::name(node) == own_name || meta::annotation(node, "k3s.io/hostname") == Some(own_name)
-    };
-    servers.swap_remove(servers.iter().position(is_own).unwrap_or(0))
+    servers.swap_remove(servers.iter().position(|node| has_hostname(node, own_name)).unwrap_or(0))
+}
+
+/// k3s records the hostname, which need not be the node's name.
+fn has_hostname(node: &Value, hostname: &str) -> bool {
+    meta::name(node) == hostname || meta::annotation(node, "k3s.io/hostname") == Some(hostname)
+}
+
+/// Whether k3s has recorded that the Node is on a machine with another hostname.
+pub fn is_elsewhere(node: &Value, hostname: &str) -> bool {
+    meta::annotation(node, "k3s.io/hostname").is_some() && !has_hostname(node, hostname)
 }
 
 impl Report {

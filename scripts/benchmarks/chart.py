@@ -64,7 +64,7 @@ def print_chart(directory: Path) -> None:
     # The page may be dark.
     print(f'<rect width="{width}" height="{height}" fill="#fff"/>')
     print(f'<text x="{LABEL_WIDTH}" y="{BAR_HEIGHT}" fill="#1c63b7" font-weight="bold">Skiff</text>')
-    print(f'<text x="{LABEL_WIDTH + STOCK_WIDTH}" y="{BAR_HEIGHT}" text-anchor="end">Stock Kubernetes: the whole bar</text>')
+    print(f'<text x="{LABEL_WIDTH + STOCK_WIDTH}" y="{BAR_HEIGHT}" text-anchor="end">Upstream Kubernetes: the whole bar</text>')
 
     for row, bar in enumerate(BARS, start=1):
         print(draw_bar(row * ROW_HEIGHT + 4, bar.label, share_of_stock(directory, bar)))

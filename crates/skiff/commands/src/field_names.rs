@@ -33,6 +33,10 @@ fn parse_access(code: &str) -> Option<(&str, &str)> {
     let code = code.trim_start_matches("[0]");
     let argument = ACCESSORS.iter().find_map(|accessor| code.strip_prefix(accessor))?;
     let (key, rest) = argument.strip_prefix('"')?.split_once('"')?;
+    // A string that ends with a bracket makes the code up to the next string look like a key.
+    if key.contains(' ') {
+        return None;
+    }
     Some((key.trim_start_matches('/'), rest.strip_prefix([']', ')'])?.trim_start_matches('?')))
 }
 

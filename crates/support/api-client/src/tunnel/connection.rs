@@ -55,8 +55,8 @@ pub enum OpenError {
     #[error("the API server did not respond in time")]
     Timeout,
     /// The server rejected the request.
-    #[error("the API server rejected the tunnel: {0}")]
-    Refused(String),
+    #[error("the API server rejected the tunnel: {message}")]
+    Refused { code: StatusCode, message: String },
 }
 
 /// A tunnel that a server has accepted.
@@ -99,7 +99,10 @@ async fn send_request(config: &Config, stream: Stream, host: &str) -> Result<Upg
     let exchange = async {
         let response = sender.send_request(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-            return Err(OpenError::Refused(rejection_message(response).await));
+            return Err(OpenError::Refused {
+                code: response.status(),
+                message: rejection_message(response).await,
+            });
         }
         Ok(hyper::upgrade::on(response).await?)
     };

@@ -14,12 +14,14 @@ use std::time::Duration;
 use api_machinery::status::ApiError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use http::StatusCode;
 use serde_json::Value;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::retry::Backoff;
 
+use self::connection::OpenError;
 use self::targets::Targets;
 use crate::Context;
 use crate::identity::Identity;
@@ -30,6 +32,8 @@ const RECONNECT_BACKOFF: Backoff = Backoff::from_millis(250, 15_000);
 const MAX_SERVERS: usize = 16;
 /// A tunnel that has lasted this long resets the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(2);
+/// A new agent asks for its tunnel before its kubelet has registered the Node. For this long, that is no failure.
+const REGISTRATION_TIME: Duration = Duration::from_secs(60);
 /// The largest body of a request to the agent itself.
 pub const MAX_REQUEST_BYTES: usize = 1 << 20;
 
@@ -88,6 +92,7 @@ pub async fn maintain_tunnels(
 async fn maintain_tunnel(context: Context, config: Config, server: String, shutdown: CancellationToken) {
     let mut backoff = RECONNECT_BACKOFF;
     let mut reported = String::new();
+    let started = tokio::time::Instant::now();
     loop {
         let version = config.identity.version();
         let why = match connection::open(&config, &server).await {
@@ -118,6 +123,13 @@ async fn maintain_tunnel(context: Context, config: Config, server: String, shutd
                         continue;
                     }
                 }
+            }
+            Err(OpenError::Refused { code: StatusCode::NOT_FOUND, message })
+                if started.elapsed() < REGISTRATION_TIME =>
+            {
+                tracing::debug!(server, why = message, "the tunnel waits for the Node");
+                backoff.wait().await;
+                continue;
             }
             Err(error) => error.to_string(),
         };

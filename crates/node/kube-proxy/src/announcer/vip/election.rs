@@ -10,8 +10,9 @@ use host::arp::{ArpEndpoint, MacAddress, Operation, Packet};
 /// A host that was not heard for this many ticks is gone. A new server listens as long before it takes the address.
 const SILENCE_TICKS: u64 = 4;
 /// How long a holder that is not ready must hear a ready server before it yields. Servers notice the loss and the return of
-/// etcd's quorum at different times, which is no reason to move.
-const YIELD_TICKS: u64 = 6;
+/// etcd's quorum at different times, which is no reason to move. Nor is a slow disk: the readiness check gives etcd 2 s, and
+/// can wait behind several fsyncs of 3 s each.
+const YIELD_TICKS: u64 = 24;
 /// The most servers that are remembered.
 const MAX_PEERS: usize = 64;
 
@@ -174,9 +175,11 @@ mod tests {
     #[test]
     fn the_address_moves_only_to_a_healthier_server() {
         let servers = &mut [1, 2, 3].map(server);
-        let steps: [(&str, &str, u64, &[usize]); 9] = [
+        let steps: [(&str, &str, u64, &[usize]); 11] = [
             ("all listen first", "rrr", SILENCE_TICKS, &[]),
             ("the lowest address wins", "rrr", 1, &[0]),
+            ("the holder waits for three fsyncs of 3 s", "urr", 18, &[0]),
+            ("they end", "rrr", 1, &[0]),
             ("the holder is the first to miss the quorum", "urr", YIELD_TICKS - 1, &[0]),
             ("no quorum", "uuu", 100, &[0]),
             ("the holder is lost meanwhile", "cuu", SILENCE_TICKS + 1, &[1]),

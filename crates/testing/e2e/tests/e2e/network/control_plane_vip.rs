@@ -3,6 +3,7 @@
 use crate::harness::machine::{Cluster, Form, NODE, binary, until};
 use crate::harness::neighbour::Neighbour;
 use crate::harness::waiting::poll;
+use crate::operations::stalls::slow_disk_command;
 
 const VIP: &str = "172.30.0.100";
 const SERVERS: [(&str, &str); 3] = [("one", "172.30.0.3"), ("two", "172.30.0.4"), ("three", "172.30.0.5")];
@@ -46,12 +47,10 @@ impl ControlPlane<'_> {
     }
 }
 
-#[test]
-fn the_address_moves_to_a_healthy_server_with_and_without_a_quorum() {
-    let cluster = Cluster::machine("vip", Form::Server);
+fn start_servers(cluster: &Cluster) -> ControlPlane<'_> {
     cluster.prepare();
-    let servers = SERVERS.map(|(name, address)| Neighbour::connect(&cluster, name, address));
-    let plane = ControlPlane { cluster: &cluster, servers };
+    let servers = SERVERS.map(|(name, address)| Neighbour::connect(cluster, name, address));
+    let plane = ControlPlane { cluster, servers };
     for (index, server) in plane.servers.iter().enumerate() {
         let role = if index == 0 {
             "--cluster-init".to_owned()
@@ -62,6 +61,30 @@ fn the_address_moves_to_a_healthy_server_with_and_without_a_quorum() {
         server.start(&[("server.log", format!("server --data-dir {} {flags}", server.data().display()))]);
         plane.wait_for_success(server.address, "get --raw /readyz");
     }
+    plane
+}
+
+#[test]
+fn the_address_stays_when_fsyncs_become_slow() {
+    let cluster = Cluster::machine("vip-slow-disks", Form::Server);
+    let plane = start_servers(&cluster);
+    let holder = plane.wait_for_holder(None);
+
+    let slow_disks = slow_disk_command("$(pgrep -d, -x etcd)");
+    cluster.inside(&format!(
+        "setsid --fork sh -c '{slow_disks}' >{}/strace.log 2>&1",
+        cluster.state().display()
+    ));
+    let has_moved = poll(90, || plane.wait_for_holder(None) != holder);
+
+    assert!(!has_moved);
+    cluster.inside(&format!("grep 'etcd took' {}/*server.log", cluster.state().display()));
+}
+
+#[test]
+fn the_address_moves_to_a_healthy_server_with_and_without_a_quorum() {
+    let cluster = Cluster::machine("vip", Form::Server);
+    let plane = start_servers(&cluster);
     an_agent_joins_and_keeps_services_off_the_address(&plane);
 
     let without_etcd = plane.wait_for_holder(None);

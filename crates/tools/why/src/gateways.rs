@@ -15,6 +15,7 @@ use crate::sources::{self, Kind, SECRET, SERVICE};
 pub const GROUP: &str = "gateway.networking.k8s.io";
 pub const HTTP_ROUTES: &str = "gateway.networking.k8s.io/v1/httproutes";
 const GATEWAY: Kind = Kind { name: "Gateway", resource: "gateway.networking.k8s.io/v1/gateways" };
+const MIDDLEWARE: Kind = Kind { name: "Middleware", resource: "traefik.io/v1alpha1/middlewares" };
 
 /// The remedies for the reasons that the specification defines.
 const REMEDIES: [(&str, &str); 6] = [
@@ -87,6 +88,9 @@ pub fn diagnose_route(snapshot: &ClusterSnapshot, route: &Value) -> Diagnosis {
     for backend in backends(route).iter().take_while(|_| snapshot.has_time()) {
         found.extend(backend_causes(snapshot, route, backend));
     }
+    for rule in route.array_at("/spec/rules").iter().take(MAX_PARTS) {
+        found.extend(rule_cause(snapshot, route, rule));
+    }
 
     let parents = route.array_at("/spec/parentRefs");
     if parents.is_empty() && route["spec"]["useDefaultGateways"].is_null() {
@@ -103,6 +107,27 @@ pub fn diagnose_route(snapshot: &ClusterSnapshot, route: &Value) -> Diagnosis {
         }
     }
     summarise(causes)
+}
+
+/// Traefik reports a route as accepted although these faults make its requests fail.
+fn rule_cause(snapshot: &ClusterSnapshot, route: &Value, rule: &Value) -> Option<Cause> {
+    let namespace = meta::namespace(route);
+    let filters = rule.array_field("filters");
+    for filter in filters.iter().take(MAX_PARTS) {
+        let extension = &filter["extensionRef"];
+        let name = extension.str_field("name");
+        let is_middleware = extension["group"] == "traefik.io" && extension["kind"] == MIDDLEWARE.name;
+        if is_middleware && MIDDLEWARE.is_missing(snapshot, namespace, name) {
+            return Some(sources::missing(snapshot, namespace, MIDDLEWARE, name));
+        }
+    }
+
+    let filter_may_respond =
+        filters.iter().any(|filter| matches!(filter.str_field("type"), "RequestRedirect" | "ExtensionRef"));
+    if filter_may_respond || rule.array_field("backendRefs").iter().any(|backend| backend["weight"] != 0) {
+        return None;
+    }
+    Some(Cause::new("a rule has no backend with a weight above 0").fix("Add one to its backendRefs."))
 }
 
 /// The references of a route to Services that get requests.

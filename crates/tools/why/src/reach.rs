@@ -239,7 +239,7 @@ fn follow_address(client: &PodSubject<'_>, address: &Address) -> Route {
                 .any(|backend| ingresses::matches_host(backend.host, &address.host))
         {
             route.steps = vec![text!(
-                "it is not checked whether DNS resolves {} to the ingress controller",
+                "a route serves {}, provided that DNS resolves it to the ingress controller",
                 address.host
             )];
             follow_ingress(&mut route, client, ingress);

@@ -122,6 +122,12 @@ fn traefik_serves_an_http_route_and_why_explains_broken_ones() {
 
     let mistakes = [
         ("port: 80", "port: 8080", "Service shop: has no port 8080"),
+        ("port: 80", "port: 80, weight: 0", "no backend with a weight above 0"),
+        (
+            "backendRefs:",
+            "filters: [{type: ExtensionRef, extensionRef: {group: traefik.io, kind: Middleware, name: login}}], backendRefs:",
+            "Middleware login does not exist",
+        ),
         (
             ", namespace: kube-system",
             "",

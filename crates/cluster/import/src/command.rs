@@ -183,15 +183,21 @@ fn check_complete(copy: &ClusterCopy, skipped: &[String]) -> Result<()> {
         tracing::warn!("--skip-unreadable: {resource:?} is not among the resources that cannot be read");
     }
 
-    let missing = copy.unread.iter().filter(|unread| !skipped.contains(&unread.resource));
-    let missing =
-        Vec::from_iter(missing.map(|unread| format!("{}: {}", unread.resource, escape(&unread.reason))));
+    let mut missing = Vec::new();
+    for unread in copy.unread.iter().filter(|unread| !skipped.contains(&unread.resource)) {
+        // The reasons tend to repeat, but the user needs every name.
+        let mut line = escape(&unread.resource).to_string();
+        if missing.len() < MAX_ERRORS {
+            line += &format!(": {}", escape(&unread.reason));
+        }
+        missing.push(line);
+    }
     if !missing.is_empty() {
         bail!(
             "cannot read {} of the old cluster's resources; nothing was written. Use an administrator's kubeconfig, or name \
              those that you can do without in --skip-unreadable\n{}",
             missing.len(),
-            missing[..missing.len().min(MAX_ERRORS)].join("\n")
+            missing.join("\n")
         );
     }
     Ok(())

@@ -63,6 +63,8 @@ pub struct Machine {
     pub k3s_arguments: Vec<Argument>,
     pub skiff_config: PathBuf,
     pub skiff_settings: Settings,
+    /// If so, nothing is known about what the file lacks.
+    pub is_skiff_config_unreadable: bool,
     /// The names of k3s's proxy and S3 variables that Skiff's service would lack. Their values may be secret.
     pub missing_variables: Vec<String>,
     pub lacks_registries: bool,
@@ -96,7 +98,9 @@ impl Machine {
     }
 
     fn read_skiff_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
-        self.skiff_settings = config_file::values(locations.skiff_config)?;
+        let settings = config_file::values(locations.skiff_config);
+        self.is_skiff_config_unreadable = settings.is_err();
+        self.skiff_settings = settings?;
         Ok(())
     }
 

@@ -11,7 +11,7 @@ const ENCRYPTION_CONFIG: &str = "encryption-provider-config";
 
 /// The losses of encryption, which are printed before anything else.
 pub fn lost_encryption(first_server: &Configuration, machine: &Machine) -> Vec<Concern> {
-    let file = machine.skiff_config.display();
+    let lacks = describe_lack(machine);
     let is_dropped = |key, text| {
         mentions(&first_server.settings, key, text) && !mentions(&machine.skiff_settings, key, text)
     };
@@ -19,7 +19,7 @@ pub fn lost_encryption(first_server: &Configuration, machine: &Machine) -> Vec<C
 
     if is_dropped("flannel-backend", WIREGUARD) {
         concerns.push(Concern::new(
-            format!("Pod traffic would lose its encryption: {file} lacks `flannel-backend: {WIREGUARD}`."),
+            format!("Pod traffic would lose its encryption: {lacks} `flannel-backend: {WIREGUARD}`."),
             "Add it. The server does not start until you name a backend.",
         ));
     }
@@ -37,12 +37,21 @@ pub fn lost_encryption(first_server: &Configuration, machine: &Machine) -> Vec<C
     if is_dropped("kube-apiserver-arg", ENCRYPTION_CONFIG) {
         concerns.push(Concern::new(
             format!(
-                "Stored objects would lose their encryption with your keys: {file} lacks {ENCRYPTION_CONFIG}."
+                "Stored objects would lose their encryption with your keys: {lacks} {ENCRYPTION_CONFIG}."
             ),
             "Add it to kube-apiserver-arg.",
         ));
     }
     concerns
+}
+
+fn describe_lack(machine: &Machine) -> String {
+    let file = machine.skiff_config.display();
+    if machine.is_skiff_config_unreadable {
+        format!("{file} cannot be read, so this assumes that it lacks")
+    } else {
+        format!("{file} lacks")
+    }
 }
 
 fn mentions(settings: &Settings, key: &str, text: &str) -> bool {
@@ -54,7 +63,7 @@ pub fn check_settings(configurations: &[Configuration], machine: &Machine) -> Ve
     let first_server = &configurations[0];
     let mut concerns = Vec::from_iter(Concern::about(
         &first_server.keys_missing_from(&machine.skiff_settings),
-        &format!("{} lacks settings, or has other values", machine.skiff_config.display()),
+        &format!("{} settings, or has other values", describe_lack(machine)),
         "Use the configuration below.",
     ));
 

@@ -39,7 +39,9 @@ const OBJECTS: &str = r#"
 "#;
 
 fn plural(object: &Value) -> String {
-    format!("{}s", object["kind"].as_str().expect("a kind").to_lowercase())
+    let singular = object["kind"].as_str().expect("a kind").to_lowercase();
+    let ending = if singular.ends_with("ss") { "es" } else { "s" };
+    singular + ending
 }
 
 fn discovery(objects: &[Value], core: bool) -> Value {

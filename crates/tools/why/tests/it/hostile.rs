@@ -153,32 +153,48 @@ fn an_object_with_countless_conditions_has_a_short_explanation() {
     assert!(explanation.to_string().contains("more is left out"));
 }
 
-/// Each route leads to all of the next level, so the tree would have 40⁵ leaves.
+/// A route leads to 40 Gateways, and each of those to a class with 120 kB of conditions.
 #[tokio::test]
 async fn references_that_multiply_give_a_short_explanation() {
-    let gateway = |level: usize| {
-        json!({
-            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
-            "metadata": {"name": format!("g{level}"), "namespace": "odd"},
-            "spec": {"parentRefs": vec![json!({"name": format!("g{}", level + 1)}); 40]},
-            "status": {"conditions": [{"type": "Accepted", "status": "False"}]},
-        })
-    };
-    let api = api_of((0..6).map(gateway).collect());
+    let version = "gateway.networking.k8s.io/v1";
+    let condition = json!({"type": "Accepted", "status": "False", "message": "x".repeat(2000)});
+    let parents =
+        Vec::from_iter((0..40).map(|number| json!({"name": format!("g{number}"), "namespace": "odd"})));
+    let mut objects = vec![
+        json!({"apiVersion": version, "kind": "HTTPRoute", "metadata": {"name": "r", "namespace": "odd"},
+            "spec": {"parentRefs": parents}}),
+        json!({"apiVersion": version, "kind": "GatewayClass", "metadata": {"name": "c"},
+            "status": {"conditions": vec![condition; 60]}}),
+    ];
+    for metadata in parents {
+        let spec = json!({"gatewayClassName": "c"});
+        objects.push(json!({"apiVersion": version, "kind": "Gateway", "metadata": metadata, "spec": spec}));
+    }
+    let api = api_of(objects);
 
-    let query = why::ObjectQuery::parse("gateway/g0").expect("a query");
+    let query = why::ObjectQuery::parse("httproute/r").expect("a query");
     let text = why::explain_object(&api, "odd", &query).await.expect("an explanation").to_string();
     assert!(text.len() < 1 << 20 && text.contains("more is left out"), "{} bytes", text.len());
 }
 
 #[tokio::test]
 async fn a_namespace_with_too_much_to_explain_does_not_hide_another() {
+    // The messages differ, because a route's explanation has each cause once.
+    let parents = ["a", "b"].map(|name| json!({"kind": "Service", "name": name}));
+    let mut statuses = Vec::new();
+    for parent in &parents {
+        let messages = (0..60).map(|number| format!("{parent} {number} {}", "x".repeat(2000)));
+        let conditions =
+            messages.map(|message| json!({"type": "Accepted", "status": "False", "message": message}));
+        statuses.push(json!({"parentRef": parent, "conditions": Vec::from_iter(conditions)}));
+    }
+
     let route = |namespace: &str, number: usize| {
-        let condition = json!({"type": "Accepted", "status": "False", "message": "x".repeat(2000)});
         json!({
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute",
             "metadata": {"name": format!("r{number}"), "namespace": namespace},
-            "status": {"conditions": vec![condition; 120]},
+            "spec": {"parentRefs": parents},
+            "status": {"parents": statuses},
         })
     };
     let mut routes = Vec::from_iter((0..40).map(|number| route("odd", number)));

@@ -10,7 +10,7 @@ use small_code::CollectBTree;
 use tokio::io::AsyncWriteExt;
 
 pub use self::backend::{Backend, Iptables, TableMonitor};
-use crate::process::{Command, LinuxRunner, ProcessError, Runner};
+use crate::process::{Command, LinuxRunner, ProcessError, Runner, child_command};
 
 /// Name prefix of the chains that let cluster traffic through a host firewall.
 pub const ALLOW_CHAIN_PREFIX: &str = "SKIFF-ALLOW-";
@@ -26,13 +26,12 @@ pub async fn save() -> Result<String, ProcessError> {
 
 /// Applies an `iptables-restore` script, one transaction per table. Chains that it does not name are kept. `started`
 /// gets the PID before the process can change anything.
-#[expect(clippy::disallowed_methods, reason = "the host crate is where processes are started")]
 pub async fn restore(script: &str, started: impl FnOnce(u32)) -> Result<(), ProcessError> {
     const PROGRAM: &str = "iptables-restore";
     let fail = |source| ProcessError::Io { program: PROGRAM.to_owned(), source };
 
     // `--wait`: another program may hold the lock of iptables-legacy.
-    let mut command = tokio::process::Command::new(PROGRAM);
+    let mut command = child_command(PROGRAM.as_ref());
     command
         .args(["--wait", "5", "--noflush"])
         .stdin(Stdio::piped())

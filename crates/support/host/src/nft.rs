@@ -133,9 +133,8 @@ impl NftProgram {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the host crate is where processes are started")]
 fn nft_command(arguments: &[&str]) -> tokio::process::Command {
-    let mut command = tokio::process::Command::new("nft");
+    let mut command = crate::process::child_command("nft".as_ref());
     command.args(arguments).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -270,5 +269,14 @@ async fn forward_changes(monitor: &mut Monitor, filter: &ChangeFilter, signals: 
         if must_signal && let Err(mpsc::error::TrySendError::Closed(())) = signals.try_send(()) {
             return;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn nft_does_not_inherit_the_join_token() {
+        let command = super::nft_command(&[]);
+        assert!(command.as_std().get_envs().any(|(name, value)| name == "SKIFF_TOKEN" && value.is_none()));
     }
 }

@@ -178,18 +178,15 @@ pub async fn run(program: &str, args: &[&str]) -> Result<Output, ProcessError> {
     LinuxRunner.run(&Command::new(program).args(args.iter().copied())).await
 }
 
-#[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
 async fn run_to_end(command: &Command) -> io::Result<Output> {
     let input = match &command.stdin_pipe {
         Some(pipe) => Stdio::from(pipe.try_clone()?),
         None if command.is_interactive => Stdio::inherit(),
         None => Stdio::piped(),
     };
-    let mut process = tokio::process::Command::new(&command.program);
+    let mut process = child_command(command.program.as_ref());
     process
         .args(&command.args)
-        .env_remove(JOIN_TOKEN_VARIABLE)
-        .env_remove(NOTIFY_VARIABLE)
         .envs(&command.env)
         .stdin(input)
         .stdout(Stdio::piped())
@@ -236,6 +233,14 @@ async fn read_bounded(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> io:
         let remaining = limit - kept.len();
         kept.extend_from_slice(&piece[..read.min(remaining)]);
     }
+}
+
+/// A command without the variables that are only for this process.
+#[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
+pub(crate) fn child_command(program: &Path) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(program);
+    command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(NOTIFY_VARIABLE);
+    command
 }
 
 /// Replaces this process with a program, which keeps its terminal and signals. Returns only on failure.
@@ -302,10 +307,9 @@ impl Daemon {
         self.start(&log).map_err(fail)
     }
 
-    #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
     #[expect(unsafe_code, reason = "std offers no session leader")]
     fn start(&self, log: &File) -> io::Result<Identity> {
-        let mut command = tokio::process::Command::new(&self.program);
+        let mut command = child_command(self.program.as_ref());
         let stdin = match &self.stdin {
             Some(file) => Stdio::from(file.try_clone()?.into_std()),
             None => Stdio::null(),
@@ -313,7 +317,6 @@ impl Daemon {
         for name in session_variables() {
             command.env_remove(name);
         }
-        command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(NOTIFY_VARIABLE);
         command.args(&self.args).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?.into_std()).stderr(log.try_clone()?.into_std()).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.

@@ -379,7 +379,8 @@ impl CertificateSpec {
         names == [self.name.as_str()]
             && groups == self.groups
             && allows_usage
-            && subject_alt_names(&found) == self.subject_alt_names
+            && subject_alt_names(&found)
+                == self.subject_alt_names.iter().map(|name| canonical_name(name)).collect_btree()
             && found.issuer() == ca.subject()
             && authority_key_id(&found).is_some()
             && authority_key_id(&found) == subject_key_id(&ca)
@@ -403,6 +404,11 @@ fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
 fn subject_alt_names(certificate: &X509Certificate<'_>) -> BTreeSet<String> {
     let Ok(Some(extension)) = certificate.subject_alternative_name() else { return BTreeSet::new() };
     extension.value.general_names.iter().filter_map(format_subject_alt_name).collect_btree()
+}
+
+/// An IPv6 address has several spellings, and a certificate keeps none of them.
+fn canonical_name(name: &str) -> String {
+    name.parse::<IpAddr>().map_or_else(|_| name.to_owned(), |address| address.to_string())
 }
 
 fn format_subject_alt_name(name: &GeneralName<'_>) -> Option<String> {

@@ -15,7 +15,7 @@ fn names() -> Names {
         addresses: vec!["192.0.2.7".parse().expect("an address")],
         service_address: Some("10.43.0.1".parse().expect("an address")),
         cluster_domain: "cluster.local".to_owned(),
-        extra: vec!["api.example.com".to_owned()],
+        extra: vec!["api.example.com".to_owned(), "2001:DB8:0::1".to_owned()],
     }
 }
 

@@ -348,6 +348,8 @@ impl FamilyStack {
     }
 }
 
+const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_mins(1);
+
 struct Proxy {
     stacks: Vec<FamilyStack>,
     node: Node,
@@ -404,12 +406,16 @@ impl Proxy {
             stack.clear_conntrack().await;
         }
 
+        let mut cleanup_retry = None;
         if self.synced
             && let Some(mode) = self.pending_cleanup
         {
             self.remove_leftover_rules(mode).await;
+            if self.pending_cleanup.is_some() {
+                cleanup_retry = Some(Instant::now() + CLEANUP_RETRY_INTERVAL);
+            }
         }
-        self.stacks.iter().filter_map(|stack| stack.proxier.next_resync()).min()
+        self.stacks.iter().filter_map(|stack| stack.proxier.next_resync()).chain(cleanup_retry).min()
     }
 
     /// Removes the rules of other modes than `mode`, and of IP families that the cluster no longer has.

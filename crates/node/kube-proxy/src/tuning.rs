@@ -7,6 +7,8 @@ use host::tunables::{ensure_sysctl, sysctl};
 /// Upstream's defaults. The kernel's own limit depends on memory: with 1 GiB, 64 new connections a second exhaust it.
 const DEFAULT_MAX_PER_CORE: u32 = 32_768;
 const DEFAULT_MIN: u32 = 131_072;
+/// Bounds the table's memory on machines with many cores. Upstream also applies it to a configured `maxPerCore`.
+const DEFAULT_CAP: i64 = 1 << 20;
 
 /// The `conntrack` section. A timeout of zero leaves the kernel's.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,10 +66,13 @@ impl ConntrackSettings {
     }
 
     fn parameters(&self, cpus: i64) -> Vec<(&'static str, i64)> {
-        let per_core = i64::from(self.max_per_core.unwrap_or(DEFAULT_MAX_PER_CORE));
         let min = i64::from(self.min.unwrap_or(DEFAULT_MIN));
-        // As in upstream's `getConntrackMax`, zero per core turns the minimum off too.
-        let max = if per_core == 0 { 0 } else { (per_core * cpus).max(min) };
+        let max = match self.max_per_core {
+            // As in upstream's `getConntrackMax`, this turns the minimum off too.
+            Some(0) => 0,
+            Some(per_core) => (i64::from(per_core) * cpus).max(min),
+            None => (i64::from(DEFAULT_MAX_PER_CORE) * cpus).min(DEFAULT_CAP).max(min),
+        };
 
         let seconds = |time: Duration| i64::try_from(time.as_millis().div_ceil(1000)).unwrap_or(i64::MAX);
         let all = [
@@ -111,5 +116,12 @@ mod tests {
         assert_eq!(limit(None, Some(1)), [("max", 262_144), ("buckets", 65_536)]);
         assert_eq!(limit(Some(1), None), [("max", 131_072), ("buckets", 32_768)]);
         assert_eq!(limit(Some(0), Some(1)), []);
+    }
+
+    #[test]
+    fn only_the_default_limit_is_capped() {
+        assert_eq!(ConntrackSettings::default().parameters(128)[0], ("max", 1_048_576));
+        let configured = ConntrackSettings { max_per_core: Some(65_536), ..Default::default() };
+        assert_eq!(configured.parameters(128)[0], ("max", 8_388_608));
     }
 }

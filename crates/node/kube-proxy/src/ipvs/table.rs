@@ -168,8 +168,8 @@ pub fn difference(
     }
 
     for (destination, load) in destinations.iter().filter(|(to, _)| !desired.backends.contains(*to)) {
-        // As in upstream's `GracefulDeleteRS`, existing connections finish and new ones go elsewhere. UDP flows never finish.
-        let is_draining = service.protocol != Protocol::Udp.number() && load.connections > 0;
+        // As in upstream's `GracefulDeleteRS`, existing TCP connections finish and new ones go elsewhere.
+        let is_draining = service.protocol == Protocol::Tcp.number() && load.connections > 0;
         if !is_draining {
             changes.push(Change::RemoveDestination(service, *destination));
         } else if load.weight != 0 {

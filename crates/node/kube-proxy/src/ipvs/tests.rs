@@ -190,6 +190,19 @@ async fn a_destination_goes_when_its_connections_have_ended() {
     assert_eq!(world.look_again().await, [Change::RemoveDestination(web, backend(2))]);
 }
 
+#[test]
+fn only_tcp_destinations_are_drained() {
+    let destinations = BTreeMap::from([(backend(1), Load { weight: 1, connections: 3 })]);
+    let actual = ServiceState { scheduling: rr(None), destinations };
+    let desired = table::Target { scheduling: rr(None), backends: Default::default() };
+
+    for protocol in [Protocol::Udp, Protocol::Sctp] {
+        let service = VirtualService { protocol: protocol.number(), ..at(CLUSTER_IP, 80) };
+        let changes = table::difference(service, Some(&actual), Some(&desired));
+        assert_eq!(changes, [Change::RemoveDestination(service, backend(1))]);
+    }
+}
+
 #[tokio::test]
 async fn affinity_is_persistence_and_may_change() {
     let mut world = World::new();

@@ -112,6 +112,10 @@ impl Monitor {
 
     /// Records a node's Lease.
     pub fn observe_lease(&self, name: &str, lease: Option<&Lease>) {
+        // A kubelet may renew its Lease after the deletion of its Node has removed the heartbeat.
+        if lease.is_none() && self.nodes.get(&ObjectKey::new("", name)).is_none() {
+            self.heartbeats.lock().remove(name);
+        }
         let Some(renewed) = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.clone()) else { return };
 
         let now = Instant::now();

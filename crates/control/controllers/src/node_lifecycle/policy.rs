@@ -37,5 +37,18 @@ impl Default for Policy {
 
 /// The time between two nodes at a rate; `None` if there is never a next one.
 pub fn interval(rate: f64) -> Option<Duration> {
-    if rate > 0.0 { Duration::try_from_secs_f64(rate.recip()).ok() } else { None }
+    // Zero and negative rates do not convert. Much longer intervals would overflow a deadline.
+    const CENTURY: Duration = Duration::from_hours(100 * 365 * 24);
+    Duration::try_from_secs_f64(rate.recip()).ok().filter(|interval| *interval < CENTURY)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rate_near_zero_never_evicts() {
+        assert_eq!(interval(0.1), Some(Duration::from_secs(10)));
+        assert_eq!([0.0, -1.0, 1e-19].map(interval), [None; 3]);
+    }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_client::ObjectKey;
-use api_client::events::{EventType, reference};
+use api_client::events::{EventType, Recorder, reference};
 use k8s_openapi::api::core::v1::PodCondition;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::partial::PartialPod;
@@ -36,7 +36,7 @@ impl Runner {
         }
 
         if report.write.is_some() {
-            self.write_and_evict(report, Vec::new());
+            self.write_and_evict(report, Vec::new(), String::new());
         }
     }
 
@@ -45,19 +45,17 @@ impl Runner {
     pub(super) fn preempt(&mut self, report: Report, victims: Vec<Victim>, node: &str) {
         self.record_failed_scheduling(&report);
 
-        let note = format!("Preempted by pod {} on node {node}", report.pending.uid());
         let mut victim_pods = Vec::new();
         for victim in victims {
             // Another pod may have taken the victim's name since.
             if let Some(pod) = self.pods.get(&victim.key)
                 && pod.metadata.uid.as_deref() == Some(&*victim.uid)
             {
-                self.record_event(&report.pending, &pod, EventType::Normal, "Preempted", &note);
                 victim_pods.push(pod);
             }
         }
 
-        self.write_and_evict(report, victim_pods);
+        self.write_and_evict(report, victim_pods, node.to_owned());
     }
 
     /// Tells the owner of a pod why it waits. One that is bound already, or that another scheduler binds, does not wait.
@@ -86,26 +84,32 @@ impl Runner {
         });
     }
 
-    fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>) {
+    fn write_and_evict(&mut self, mut report: Report, victims: Vec<Arc<PartialPod>>, node: String) {
         let write = report.write.take();
         let written = write.map(|write| {
             (self.unscheduled_condition(&report.pending.pod, report.reason, &report.message, &write), write)
         });
         let client = self.context.client.clone();
         let now = Time(self.context.clock.now());
+        let recorder = self.recorders.get(&report.pending.profile.name).cloned();
 
         self.requests.spawn(report.pending.pod.clone(), async move {
+            let pending = &report.pending;
             let all = async {
                 let outcome = match written {
                     None => ReportOutcome::Unchanged,
                     Some((condition, write)) => {
-                        let version = write_condition(client.clone(), &report.pending.pod, &write, &condition).await?;
+                        let version = write_condition(client.clone(), &pending.pod, &write, &condition).await?;
                         ReportOutcome::Written { condition, version }
                     }
                 };
 
                 for victim in &victims {
-                    evict(client.clone(), victim, &report.pending.profile.name, &now).await?;
+                    let result = evict(client.clone(), victim, &pending.profile.name, &now).await;
+                    if let Some(recorder) = &recorder {
+                        report_eviction(recorder, pending, victim, &node, &result);
+                    }
+                    result?;
                 }
                 Ok::<_, kube::Error>(outcome)
             };
@@ -113,7 +117,7 @@ impl Runner {
             let outcome = match timeout(REQUEST_TIMEOUT, all).await {
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(error)) => {
-                    tracing::debug!(pod = %report.key, %error, "failed to write the PodScheduled condition; retrying");
+                    tracing::debug!(pod = %report.key, %error, "a write for an unscheduled pod failed; retrying");
                     ReportOutcome::Failed
                 }
                 Err(_) => ReportOutcome::Failed,
@@ -161,4 +165,24 @@ impl Runner {
             recorder.event(&reference(regarding), kind, reason, text);
         }
     }
+}
+
+/// Tells the victim that it was preempted, or the preemptor why it still waits.
+fn report_eviction(
+    recorder: &Recorder,
+    preemptor: &PendingPod,
+    victim: &PartialPod,
+    node: &str,
+    result: &kube::Result<()>,
+) {
+    let Err(error) = result else {
+        let note = format!("Preempted by pod {} on node {node}", preemptor.uid());
+        recorder.event(&reference(victim), EventType::Normal, "Preempted", &note);
+        return;
+    };
+
+    // The victim may be in another namespace, so its name and the error only go to the log.
+    tracing::warn!(pod = %ObjectKey::of(victim), %error, "failed to preempt a pod; retrying");
+    let note = format!("failed to preempt a pod on node {node}; the scheduler's log has the details");
+    recorder.event(&reference(&*preemptor.pod), EventType::Warning, "FailedScheduling", &note);
 }

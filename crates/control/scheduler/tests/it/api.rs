@@ -34,6 +34,8 @@ pub struct State {
     pub events: Vec<(String, String)>,
     /// How many bindings fail before one works.
     pub broken: u32,
+    /// How many deletions of pods fail before one works.
+    pub refused_deletions: u32,
     /// The number of binding requests.
     pub bindings: u32,
 }
@@ -112,14 +114,7 @@ impl Api {
                 Some(pod) => whole(200, pod),
                 None => failure(404, "gone"),
             },
-            ("DELETE", ["namespaces", "default", "pods", name]) => {
-                let mut state = self.state();
-                let pod = state.pods[*name].clone();
-                state.delete_pod(name);
-                let response = whole(200, &pod);
-                state.deleted_pods.push(pod);
-                response
-            }
+            ("DELETE", ["namespaces", "default", "pods", name]) => self.state().respond_to_deletion(name),
             ("PUT", ["persistentvolumes", name]) => {
                 self.put("persistentvolumes", name, body);
                 whole(200, &self.state().objects[&("persistentvolumes", (*name).to_owned())])
@@ -211,6 +206,19 @@ impl State {
             self.put("resourceclaims", name, claim);
         }
         if lost.is_some() { failure(504, "timeout") } else { whole(200, self.claim(name)) }
+    }
+
+    fn respond_to_deletion(&mut self, name: &str) -> Reply {
+        if self.refused_deletions > 0 {
+            self.refused_deletions -= 1;
+            return failure(403, "a webhook denied the request");
+        }
+
+        let pod = self.pods[name].clone();
+        self.delete_pod(name);
+        let response = whole(200, &pod);
+        self.deleted_pods.push(pod);
+        response
     }
 
     pub fn delete_pod(&mut self, name: &str) {

@@ -306,6 +306,24 @@ async fn a_victim_is_marked_at_its_generation_before_it_is_deleted() {
     running.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_refused_preemption_is_reported_and_retried() {
+    let api = Api::default();
+    api.state().refused_deletions = 1;
+    put_node(&api, "n", &json!({}));
+    put_pod(&api, "victim", &with(sized("4", 0), &json!({"spec": {"nodeName": "n"}})));
+    put_pod(&api, "urgent", &sized("4", 10));
+    let running = Running::start(&api);
+    let was_preempted = |state: &State| state.events.iter().any(|(reason, _)| reason == "Preempted");
+
+    api.until("reported", |state| state.events.iter().any(|(_, text)| text.starts_with("failed to preempt")))
+        .await;
+    assert!(!was_preempted(&api.state()));
+
+    api.until("bound", |state| on(state, "urgent") == "n" && was_preempted(state)).await;
+    running.stop().await;
+}
+
 /// The pod `p`, whose PVC `c` the scheduler promises the PV `v` to. No controller completes the binding.
 async fn waiting_for_its_volume(api: &Api) -> Running {
     put_node(api, "n", &json!({}));

@@ -87,9 +87,21 @@ impl Images {
         let mut scores = Vec::with_capacity(slots.len());
         for slot in slots {
             let present = known.iter().filter(|image| image.slots.contains(slot));
-            let bytes: i64 = present.map(|image| image.scaled_size(nodes)).sum();
+            let bytes = present.map(|image| image.scaled_size(nodes)).fold(0, i64::saturating_add);
             scores.push(100 * (bytes.clamp(MIN_BYTES, max_bytes) - MIN_BYTES) / (max_bytes - MIN_BYTES));
         }
         Some(scores)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_that_a_node_reports_cannot_overflow() {
+        let image = Image { size: i64::MAX, slots: BTreeSet::from([0]) };
+        let images = Images(BTreeMap::from([("big:1".to_owned(), image)]));
+        assert_eq!(images.scores(&["big:1"; 3].map(str::to_owned), &[0, 1], 2), Some(vec![100, 0]));
     }
 }

@@ -563,7 +563,7 @@ impl Scheduler {
 
         // With a write, the pod stays in flight until `report_finished`.
         if report.write.is_none() {
-            self.queue.mark_unschedulable(&report.key, now);
+            self.requeue_reported(&report, now);
         }
         Action::Report(report)
     }
@@ -661,8 +661,7 @@ impl Scheduler {
         report
     }
 
-    /// Records the result of writing a condition. An unschedulable pod then waits for a cluster event; any other is
-    /// retried.
+    /// Records the result of writing a condition.
     pub fn report_finished(&mut self, report: &Report, outcome: ReportOutcome, now: Instant) {
         let key = &report.key;
         let uid = report.pending.uid();
@@ -674,14 +673,19 @@ impl Scheduler {
             ReportOutcome::Written { condition, version } => {
                 self.written
                     .insert(key.clone(), WrittenCondition { uid: uid.to_owned(), version, condition });
-                if report.reason == "Unschedulable" {
-                    self.queue.mark_unschedulable(key, now);
-                } else {
-                    self.queue.retry_after_backoff(key, now);
-                }
+                self.requeue_reported(report, now);
             }
-            ReportOutcome::Unchanged => self.queue.mark_unschedulable(key, now),
+            ReportOutcome::Unchanged => self.requeue_reported(report, now),
             ReportOutcome::Failed => self.queue.retry_after_backoff(key, now),
+        }
+    }
+
+    /// An unschedulable pod waits for a cluster event. No event announces the end of an error, so that is retried.
+    fn requeue_reported(&mut self, report: &Report, now: Instant) {
+        if report.reason == "Unschedulable" {
+            self.queue.mark_unschedulable(&report.key, now);
+        } else {
+            self.queue.retry_after_backoff(&report.key, now);
         }
     }
 }

@@ -243,7 +243,7 @@ impl Plugins {
         // The plugins that are exempt below are newer than configurations that disable `*` and list all others.
         let dependent = FILTERS.into_iter().find(|entry| {
             *entry != Plugin::NodeDeclaredFeatures
-                && self.pre_filter.disables(*entry)
+                && !self.pre_filter.runs(*entry, true)
                 && profile.has_filter(*entry)
         });
         if let Some(filter) = dependent {
@@ -255,7 +255,7 @@ impl Plugins {
 
         let dependent = SCORES.into_iter().find(|(entry, _)| {
             !matches!(entry, Plugin::DynamicResources | Plugin::VolumeBinding)
-                && self.pre_score.disables(*entry)
+                && !self.pre_score.runs(*entry, true)
                 && profile.weight(*entry) > 0
         });
         if let Some((score, _)) = dependent {

@@ -185,7 +185,12 @@ impl Volumes {
         if let Some(refusal) = used.iter().find_map(|claim| self.unusable_pvc_reason(pending, claim)) {
             return Some(refusal);
         }
-        if self.claims_of(pending).any(|(_, claim)| !volumes::is_bound(claim) && !self.waits_for_node(claim))
+        let needs_volumes = pending.profile.has_filter(Plugin::VolumeBinding)
+            || pending.profile.has_filter(Plugin::VolumeZone);
+        if needs_volumes
+            && self
+                .claims_of(pending)
+                .any(|(_, claim)| !volumes::is_bound(claim) && !self.waits_for_node(claim))
         {
             return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
         }
@@ -297,6 +302,8 @@ impl Volumes {
                         return Err(Conflict::Unreachable);
                     }
                 }
+                // The PV controller binds this one.
+                None if !self.waits_for_node(claim) => {}
                 // Several volumes of a pod may name one PVC, which still gets one PV.
                 None if unbound.iter().any(|(key, _)| *key == &used.key) => {}
                 None => unbound.push((&used.key, claim)),

@@ -239,6 +239,7 @@ fn a_selector_that_fails_on_one_node_keeps_the_pod_from_all() {
     let report = cluster.decide().unwrap_err();
     let expected = "running \"DynamicResources\" filter plugin: claim default/p: selector #0: CEL runtime error: no such key: exists";
     assert_eq!((report.reason, report.message.as_str()), ("SchedulerError", expected));
+    assert!(cluster.next().is_some(), "an error is retried without a change in the cluster");
 }
 
 #[test]

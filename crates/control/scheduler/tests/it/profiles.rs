@@ -101,6 +101,15 @@ fn filter_configuration() {
 }
 
 #[test]
+fn a_disabled_pre_filter_or_pre_score_can_be_enabled_again() {
+    let plugin = json!([{"name": "NodeAffinity"}]);
+    for point in ["preFilter", "preScore"] {
+        let profile = json!({"plugins": {point: {"disabled": plugin, "enabled": plugin}}});
+        assert_eq!(read(json!([profile])).err(), None);
+    }
+}
+
+#[test]
 fn default_constraints_count_the_pods_of_a_service_but_not_of_a_job() {
     let constraint =
         json!({"maxSkew": 1, "topologyKey": "kubernetes.io/hostname", "whenUnsatisfiable": "DoNotSchedule"});

@@ -271,6 +271,16 @@ fn volume_restrictions_come_first_and_can_be_disabled_alone() {
 }
 
 #[test]
+fn a_profile_without_volume_plugins_does_not_wait_for_a_binding() {
+    let mut cache = cluster();
+    set_claim(&mut cache, "now", "now", &json!({}), &json!({}));
+    let disabled = json!([{"name": "VolumeBinding"}, {"name": "VolumeZone"}]);
+    let pending =
+        profiles::pending(&using(&["now"]), json!({"plugins": {"multiPoint": {"disabled": disabled}}}));
+    assert_eq!(rejected_nodes(&cache, &pending), []);
+}
+
+#[test]
 fn a_read_write_once_pod_claim_is_exclusive() {
     let mut cache = cluster();
     set_claim(&mut cache, "mine", "made", &json!({}), &json!({"accessModes": ["ReadWriteOncePod"]}));

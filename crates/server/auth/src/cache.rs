@@ -20,6 +20,12 @@ pub fn digest(bytes: &[u8]) -> Digest {
     digest
 }
 
+/// A digest as the labels of metrics have it.
+pub fn hash_label(bytes: &[u8]) -> String {
+    let hex: String = digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("sha256:{hex}")
+}
+
 /// When the young generation is full, it replaces the old one.
 pub struct Cache<V>(Mutex<Generations<V>>);
 

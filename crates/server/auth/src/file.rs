@@ -9,10 +9,12 @@ use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, FieldError, aggregate};
-use instrumentation::{Counter, Gauge};
+use instrumentation::{API_SERVER, Collector, Counter, Gauge, Kind, Page};
 use offload::Mutex;
 use offload::PathExt;
 use tokio::time::Instant;
+
+use crate::cache::hash_label;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The minimum time between two checks of a file.
@@ -68,10 +70,32 @@ fn describe_with_line(error: &FieldError, text: &str) -> String {
     }
 }
 
-/// The count and the last time of reloads, by status.
+/// The count and the last time of reloads, by status, and the hash of the text in use.
 pub struct ReloadMetrics {
-    pub count: &'static Counter<1>,
-    pub last_time: &'static Gauge<1>,
+    count: &'static Counter<1>,
+    last_time: &'static Gauge<1>,
+    hash_metric: &'static str,
+    hash: Mutex<String>,
+}
+
+impl ReloadMetrics {
+    /// The hash is reported under the name `hash_metric` until the result is dropped.
+    pub fn register(
+        count: &'static Counter<1>,
+        last_time: &'static Gauge<1>,
+        hash_metric: &'static str,
+    ) -> Arc<Self> {
+        let metrics = Arc::new(ReloadMetrics { count, last_time, hash_metric, hash: Mutex::default() });
+        API_SERVER.add_collector(Arc::<Self>::downgrade(&metrics));
+        metrics
+    }
+}
+
+impl Collector for ReloadMetrics {
+    fn collect(&self, page: &mut Page) {
+        page.family(self.hash_metric, Kind::Gauge, "[ALPHA] The hash of the configuration that is in use.");
+        page.add(&[("hash", &self.hash.lock())], 1.0, None);
+    }
 }
 
 /// Builds a value from a file's text, given the current value if there is one.
@@ -88,7 +112,7 @@ struct State<T> {
 struct Source {
     flag: &'static str,
     path: PathBuf,
-    metrics: Option<ReloadMetrics>,
+    metrics: Option<Arc<ReloadMetrics>>,
     loaded: String,
     checked: Instant,
     last_error: Option<String>,
@@ -104,7 +128,7 @@ impl<T> Reloading<T> {
     pub fn load(
         flag: &'static str,
         path: &Path,
-        metrics: Option<ReloadMetrics>,
+        metrics: Option<Arc<ReloadMetrics>>,
         build: Builder<T>,
     ) -> Result<Self> {
         let flag_and_path = || format!("{flag}: {}", path.display());
@@ -114,8 +138,14 @@ impl<T> Reloading<T> {
         let absolute = std::path::absolute(path).with_context(flag_and_path)?;
         let source =
             Source { flag, path: absolute, metrics, loaded, checked: Instant::now(), last_error: None };
+        source.record_hash();
         let reloadable = if path.is_regular_file() { Some((source, build)) } else { None };
         Ok(Reloading(Mutex::new(State { value, source: reloadable })))
+    }
+
+    /// The value in use, without a look at the file.
+    pub fn last_loaded(&self) -> Arc<T> {
+        self.0.lock().value.clone()
     }
 
     /// The current value.
@@ -154,6 +184,7 @@ impl Source {
             Ok(Some(text)) => {
                 tracing::info!(flag = self.flag, file = %self.path.display(), "reloaded the configuration");
                 self.loaded = text;
+                self.record_hash();
                 self.record_reload("success");
             }
             Err(error) => {
@@ -169,10 +200,16 @@ impl Source {
         self.checked = Instant::now();
     }
 
+    fn record_hash(&self) {
+        if let Some(metrics) = &self.metrics {
+            *metrics.hash.lock() = hash_label(self.loaded.as_bytes());
+        }
+    }
+
     fn record_reload(&self, status: &str) {
-        if let Some(ReloadMetrics { count, last_time }) = self.metrics {
+        if let Some(ReloadMetrics { count, last_time, .. }) = self.metrics.as_deref() {
             count.with([status]).inc();
-            last_time.with([status]).set(Clock::system().now().as_second() as f64);
+            last_time.with([status]).set(Clock::system().now().as_duration().as_secs_f64());
         }
     }
 }

@@ -42,6 +42,8 @@ static AUTHORIZATION_RELOADED: Gauge<1> = Gauge::new(
     "[BETA] Time of the last reload of the authorization configuration.",
     &["status"],
 );
+const AUTHENTICATION_HASH: &str = "apiserver_authentication_config_controller_last_config_info";
+const AUTHORIZATION_HASH: &str = "apiserver_authorization_config_controller_last_config_info";
 
 /// The API server's flags for authentication and authorization. Some exclude others, so their defaults are applied later.
 #[derive(Args, Clone, Debug)]
@@ -186,7 +188,7 @@ impl AuthFlags {
         let authentication = Authentication {
             anonymous,
             token_file,
-            issuers,
+            issuers: issuers.map(Arc::new),
             webhook: self.token_webhook()?,
             ..Authentication::default()
         };
@@ -214,8 +216,11 @@ impl AuthFlags {
             }
             (Some(path), false) => {
                 let disallowed = disallowed.to_vec();
-                let metrics =
-                    ReloadMetrics { count: &AUTHENTICATION_RELOADS, last_time: &AUTHENTICATION_RELOADED };
+                let metrics = ReloadMetrics::register(
+                    &AUTHENTICATION_RELOADS,
+                    &AUTHENTICATION_RELOADED,
+                    AUTHENTICATION_HASH,
+                );
                 let parse =
                     move |text: &str, previous: Option<&Issuers>| Issuers::parse(text, &disallowed, previous);
                 Reloading::load("--authentication-config", path, Some(metrics), Box::new(parse)).map(Some)
@@ -308,8 +313,11 @@ impl AuthFlags {
                 let parse = move |text: &str, previous: Option<&Vec<Link>>| {
                     authz::parse(text, abac.as_ref(), previous.map(Vec::as_slice))
                 };
-                let metrics =
-                    Some(ReloadMetrics { count: &AUTHORIZATION_RELOADS, last_time: &AUTHORIZATION_RELOADED });
+                let metrics = Some(ReloadMetrics::register(
+                    &AUTHORIZATION_RELOADS,
+                    &AUTHORIZATION_RELOADED,
+                    AUTHORIZATION_HASH,
+                ));
                 let file = Reloading::load("--authorization-config", path, metrics, Box::new(parse))?;
                 Authorizers(Chain::File(Box::new(file)))
             }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail};
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, Path};
 use api_machinery::value_ext::ValueExt;
-use instrumentation::{API_SERVER, Histogram};
+use instrumentation::{API_SERVER, Collector, Histogram, Kind, Page};
 use jiff::Timestamp;
 use offload::Mutex;
 use serde_json::Value;
@@ -19,8 +19,8 @@ use super::jwt::{ALGORITHMS, Jwt};
 use super::mapping::{ClaimMapper, Source};
 use super::provider::{Location, Provider};
 use super::{Anonymous, validation};
-use crate::cache::{Cache, Digest, digest};
-use crate::file;
+use crate::cache::{Cache, Digest, digest, hash_label};
+use crate::file::{self, Reloading};
 use crate::user::User;
 
 const MAX_ISSUERS: usize = 64;
@@ -140,6 +140,36 @@ impl Issuers {
     }
 }
 
+/// The series of an issuer go when it leaves the configuration.
+impl Collector for Reloading<Issuers> {
+    fn collect(&self, page: &mut Page) {
+        let current = self.last_loaded();
+
+        let name = "apiserver_authentication_jwt_authenticator_jwks_fetch_last_key_set_info";
+        page.family(
+            name,
+            Kind::Gauge,
+            "[ALPHA] The hash of the key set that was last fetched from an issuer.",
+        );
+        for issuer in &current.issuers {
+            if let Some(hash) = issuer.provider.last_fetches().key_set_hash {
+                page.add(&[("hash", &hash), ("jwt_issuer_hash", &issuer.hash)], 1.0, None);
+            }
+        }
+
+        let name = "apiserver_authentication_jwt_authenticator_jwks_fetch_last_timestamp_seconds";
+        page.family(name, Kind::Gauge, "[ALPHA] Time of the last fetch of an issuer's key set, by result.");
+        for issuer in &current.issuers {
+            let fetches = issuer.provider.last_fetches();
+            for (result, time) in [("failure", fetches.failure), ("success", fetches.success)] {
+                let Some(time) = time else { continue };
+                let labels = [("jwt_issuer_hash", issuer.hash.as_str()), ("result", result)];
+                page.add(&labels, time.as_duration().as_secs_f64(), None);
+            }
+        }
+    }
+}
+
 /// The result is incomplete if errors were added.
 fn compile_issuers(
     configs: &[JwtAuthenticator],
@@ -175,8 +205,7 @@ fn compile_issuers(
             None => Arc::new(Provider::new(location)?),
         };
 
-        let hex: String = digest(issuer.url.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-        let hash = format!("sha256:{hex}");
+        let hash = hash_label(issuer.url.as_bytes());
         let mut audiences = issuer.audiences.clone();
         audiences.stable_sort();
         issuers.push(Issuer { provider, hash, audiences, mapper, claim_providers: Mutex::default() });

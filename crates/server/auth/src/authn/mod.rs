@@ -59,16 +59,18 @@ pub struct Authentication {
     /// Where anonymous requests are accepted.
     pub anonymous: Anonymous,
     pub(crate) token_file: Option<Reloading<TokenFile>>,
-    pub(crate) issuers: Option<Reloading<Issuers>>,
+    pub(crate) issuers: Option<Arc<Reloading<Issuers>>>,
     pub(crate) webhook: Option<TokenWebhook>,
     pub(crate) log_limit: LogLimit,
 }
 
 impl Authentication {
-    /// Starts to fetch the providers' keys, so that a wrong setting is logged at once. Needs a Tokio runtime.
+    /// Starts to fetch the providers' keys, so that a wrong setting is logged at once, and to report their metrics.
+    /// Needs a Tokio runtime.
     pub fn start(&self) {
         if let Some(issuers) = &self.issuers {
             issuers.get().prefetch();
+            instrumentation::API_SERVER.add_collector(Arc::<Reloading<Issuers>>::downgrade(issuers));
         }
     }
 

@@ -7,11 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::clock::Clock;
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
 use http::{HeaderValue, Request, Uri};
 use http_client::Client;
+use jiff::Timestamp;
 use offload::Mutex;
 use serde_json::Value;
 use small_code::SpawnBoxedInSet;
@@ -20,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::jwt::{Jwt, Key};
+use crate::cache::hash_label;
 use crate::review_client::truncate_message;
 
 /// Older keys are fetched again before they are used, so that a removed key stops working.
@@ -69,6 +72,21 @@ struct State {
     is_fetching: bool,
     /// When the whole burst of fetches is available again.
     replenished: Option<Instant>,
+    last_fetches: LastFetches,
+}
+
+/// What the metrics report about a provider.
+#[derive(Clone, Default)]
+pub struct LastFetches {
+    pub success: Option<Timestamp>,
+    pub failure: Option<Timestamp>,
+    pub key_set_hash: Option<String>,
+}
+
+struct KeySet {
+    jwks_uri: String,
+    keys: Vec<Key>,
+    hash: String,
 }
 
 impl Provider {
@@ -85,6 +103,10 @@ impl Provider {
     /// A number that changes when the keys do.
     pub fn generation(&self) -> u64 {
         self.shared.state.lock().generation
+    }
+
+    pub fn last_fetches(&self) -> LastFetches {
+        self.shared.state.lock().last_fetches.clone()
     }
 
     /// Verifies a signature, and returns the generation of the keys that did.
@@ -172,7 +194,7 @@ impl Shared {
         let issuer = self.location.issuer.as_str();
         let last_error = state.error.take();
         match result {
-            Ok((jwks_uri, keys)) => {
+            Ok(KeySet { jwks_uri, keys, hash }) => {
                 let is_changed = state.keys.as_deref() != Some(&keys);
                 if is_changed && keys.is_empty() {
                     tracing::error!(
@@ -188,6 +210,8 @@ impl Shared {
                 }
                 state.keys = Some(Arc::new(keys));
                 state.jwks_uri = Some(jwks_uri);
+                state.last_fetches.key_set_hash = Some(hash);
+                state.last_fetches.success = Some(Clock::system().now());
             }
             Err(error) => {
                 let error = truncate_message(format!("{error:#}"));
@@ -195,6 +219,7 @@ impl Shared {
                     tracing::error!(issuer, error, "failed to fetch the keys of an OIDC provider");
                 }
                 state.error = Some(error);
+                state.last_fetches.failure = Some(Clock::system().now());
             }
         }
 
@@ -203,15 +228,16 @@ impl Shared {
         self.fetched.send_replace(());
     }
 
-    async fn fetch_keys(&self, jwks_uri: Option<String>) -> Result<(String, Vec<Key>)> {
+    async fn fetch_keys(&self, jwks_uri: Option<String>) -> Result<KeySet> {
         let jwks_uri = match jwks_uri {
             Some(known) => known,
             None => self.discover().await?,
         };
-        let set = serde_json::from_slice(&self.get(&jwks_uri, "").await?).unwrap_or_default();
+        let document = self.get(&jwks_uri, "").await?;
+        let set = serde_json::from_slice(&document).unwrap_or_default();
         let keys = Key::from_key_set(&set)
             .context("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
-        Ok((jwks_uri, keys))
+        Ok(KeySet { jwks_uri, keys, hash: hash_label(&document) })
     }
 
     /// The URL of the key set.

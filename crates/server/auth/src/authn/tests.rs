@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::provider::{FETCH_BURST, FETCH_INTERVAL, MAX_KEY_AGE};
 use super::{Anonymous, Issuers};
 use crate::AuthConfig;
+use crate::cache::hash_label;
 use crate::test_server::{TestServer, skip};
 
 const NOW: i64 = 1_000_000;
@@ -303,4 +304,32 @@ async fn the_webhook_is_cached_and_fails_closed() {
     user(&sign_in, "first").await.expect("cached");
     skip(Duration::from_secs(120)).await;
     user(&sign_in, "first").await.expect_err("expired");
+}
+
+#[tokio::test]
+async fn key_set_metrics_follow_the_configuration() {
+    let (server, key) = provider().await;
+    server.write(
+        "config",
+        &format!("{HEADER}{ISSUER}  claimMappings: {{username: {{claim: sub, prefix: ''}}}}"),
+    );
+    let sign_in = server.load("--authentication-config=$DIR/config").expect("valid");
+    sign_in.authentication.start();
+    user(&sign_in, &key.token(&server, json!({}))).await.expect("a user");
+
+    let issuer = hash_label(server.url.as_bytes());
+    let key_set = hash_label(json!({"keys": [key.jwk()]}).to_string().as_bytes());
+    let series = [
+        format!(r#"last_key_set_info{{hash="{key_set}",jwt_issuer_hash="{issuer}"}} 1"#),
+        format!(r#"last_timestamp_seconds{{jwt_issuer_hash="{issuer}",result="success"}}"#),
+        format!(r#"last_config_info{{hash="{}"}} 1"#, hash_label(HEADER.as_bytes())),
+    ];
+    let is_reported =
+        |series: &String| instrumentation::API_SERVER.page_without_process().text().contains(series);
+    assert_eq!(series.each_ref().map(is_reported), [true, true, false]);
+
+    server.write("config", HEADER);
+    skip(Duration::from_secs(2)).await;
+    sign_in.authentication.reload();
+    assert_eq!(series.each_ref().map(is_reported), [false, false, true]);
 }

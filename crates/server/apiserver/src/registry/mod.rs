@@ -8,6 +8,7 @@ mod binding;
 mod changes;
 mod context;
 mod create;
+mod csr_metrics;
 mod delete;
 mod delete_collection;
 mod delete_options;

@@ -19,6 +19,7 @@ use serde_json::Value;
 
 use super::context::{MAX_ATTEMPTS, Registry, has_resource_version};
 use super::create::{self, DesiredObject};
+use super::csr_metrics::Issuance;
 use super::equality::{is_same, is_stored_as, spec_changed};
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
@@ -635,6 +636,7 @@ impl Update<'_> {
 
         let is_recorded =
             changes::is_recorded(registry, call) && (is_removed || changes::is_notable(call, &new, old));
+        let issuance = Issuance::of(&new, old);
         // A decoded value is ten times the size of its text, and many writes wait for the disk together.
         drop((decoded_old, new));
 
@@ -643,6 +645,9 @@ impl Update<'_> {
             return Ok(Attempt::Conflict);
         };
 
+        if let Some(issuance) = issuance {
+            issuance.record();
+        }
         if is_recorded {
             let after = (!is_removed).then_some(&bytes);
             changes::record(registry, call, &store_key, revision, Some(stored), after);

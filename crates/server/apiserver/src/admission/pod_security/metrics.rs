@@ -17,6 +17,12 @@ static EXEMPTIONS: Counter<3> = Counter::new(
     "[ALPHA] Requests that the configuration exempts from Pod Security.",
     &["request_operation", "resource", "subresource"],
 );
+static ERRORS: Counter<4> = Counter::new(
+    &API_SERVER,
+    "pod_security_errors_total",
+    "[ALPHA] Requests whose namespace could not be read, which is fatal, or has invalid Pod Security labels.",
+    &["fatal", "request_operation", "resource", "subresource"],
+);
 
 /// `mode` is `enforce`, `warn` or `audit`, and `decision` is `allow` or `deny`.
 pub(super) fn record_evaluation(
@@ -34,6 +40,16 @@ pub(super) fn record_evaluation(
 
 pub(super) fn record_exemption(request: &AdmissionRequest<'_>) {
     EXEMPTIONS.with(request_labels(request)).inc();
+}
+
+pub(super) fn record_failed_lookup(request: &AdmissionRequest<'_>) {
+    let [operation, resource, subresource] = request_labels(request);
+    ERRORS.with(["true", operation, resource, subresource]).inc();
+}
+
+pub(super) fn record_invalid_labels(request: &AdmissionRequest<'_>) {
+    let [operation, resource, subresource] = request_labels(request);
+    ERRORS.with(["false", operation, resource, subresource]).inc();
 }
 
 fn request_labels<'a>(request: &'a AdmissionRequest<'_>) -> [&'a str; 3] {

@@ -119,12 +119,17 @@ async fn namespace_policy(
     request: &AdmissionRequest<'_>,
 ) -> Result<Policy, ApiError> {
     let name = &request.info.namespace;
-    let namespace = lookup.get("", "namespaces", "", name).await?;
-    let namespace =
-        namespace.ok_or_else(|| ApiError::internal(format_args!("failed to lookup namespace {name}")))?;
+    let namespace = lookup.get("", "namespaces", "", name).await;
+    let Ok(Some(namespace)) = namespace else {
+        metrics::record_failed_lookup(request);
+        return Err(namespace
+            .err()
+            .unwrap_or_else(|| ApiError::internal(format_args!("failed to lookup namespace {name}"))));
+    };
 
     let (policy, errors) = Policy::of(&namespace, &settings.defaults);
     if !errors.is_empty() {
+        metrics::record_invalid_labels(request);
         let errors = api_machinery::field::aggregate(&errors.into_vec());
         telemetry::annotate("pod-security.kubernetes.io/error", &format!("Failed to parse policy: {errors}"));
     }

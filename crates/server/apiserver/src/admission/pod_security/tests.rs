@@ -462,3 +462,16 @@ fn each_mode_counts_its_decision() {
         assert!(page.contains(&format!("pod_security_evaluations_total{{{labels}")), "{page}");
     }
 }
+
+#[tokio::test]
+async fn errors_are_counted() {
+    let mut write =
+        Write::new(Operation::Create, kind("", "Pod", "pods"), "a", Some(json!({"spec": good()})), None);
+    outcome(namespace(&[("enforce", "misspelt")]), &mut write).await.expect("a restricted pod");
+    outcome(json!({"metadata": {"name": "another"}}), &mut write).await.expect_err("no namespace");
+
+    let page = instrumentation::API_SERVER.page_without_process().text();
+    for fatal in [false, true] {
+        assert!(page.contains(&format!("pod_security_errors_total{{fatal=\"{fatal}\"")), "{page}");
+    }
+}

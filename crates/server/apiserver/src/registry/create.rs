@@ -6,7 +6,7 @@ use api_catalog::empty_fields;
 use api_machinery::apply::Tracked;
 use api_machinery::empty_fields::EmptyFields;
 use api_machinery::resource::Resource;
-use api_machinery::status::{ApiError, Reason};
+use api_machinery::status::ApiError;
 use api_machinery::{meta, normalize};
 use http::StatusCode;
 use serde_json::{Map, Value};
@@ -124,7 +124,7 @@ async fn create_prepared(
     let (group, plural) = call.group_and_plural();
     if registry.cache.catalog().crd(group, plural).is_some_and(|custom| custom.terminating) {
         let message = "create not allowed while custom resource definition is terminating";
-        return Err(ApiError::new(Reason::MethodNotAllowed, message));
+        return Err(ApiError::forbidden(group, plural, meta::name(&prepared.object), message));
     }
 
     let create_options = options.to_value("CreateOptions");

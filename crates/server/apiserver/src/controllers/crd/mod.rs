@@ -6,7 +6,7 @@
 mod conditions;
 mod index;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub async fn run(context: ControllerContext, registry: Arc<Registry>, request_ti
         request_timeout,
         cache,
         crds: CrdIndex::default(),
-        finalizing: BTreeSet::new(),
+        finalizing: BTreeMap::new(),
     }
     .run()
     .await;
@@ -65,8 +65,8 @@ struct Controller {
     request_timeout: Duration,
     cache: Arc<ResourceCache>,
     crds: CrdIndex,
-    /// The UIDs of the CRDs that are being finalized.
-    finalizing: BTreeSet<String>,
+    /// The UIDs of the CRDs that are being finalized, by name.
+    finalizing: BTreeMap<String, String>,
 }
 
 impl Controller {
@@ -97,6 +97,7 @@ impl Controller {
         let by_name: BTreeMap<&str, &Arc<CachedObject>> =
             all.iter().map(|cached| (cached.name(), cached)).collect_btree();
 
+        self.finalizing.retain(|name, _| by_name.contains_key(name.as_str()));
         for cached in all {
             if self.crds.needs_cleanup(cached.name()) {
                 self.start_finalizer(cached);
@@ -140,7 +141,8 @@ impl Controller {
     /// Starts the finalizer of a CRD, once.
     fn start_finalizer(&mut self, crd: &CachedObject) {
         let Some(value) = crd.shared_value() else { return };
-        if !self.finalizing.insert(meta::uid(&value).to_owned()) {
+        let uid = meta::uid(&value);
+        if self.finalizing.insert(crd.name().to_owned(), uid.to_owned()).as_deref() == Some(uid) {
             return;
         }
 
@@ -150,7 +152,7 @@ impl Controller {
             request_timeout: self.request_timeout,
             crd_cache: self.cache.clone(),
             name: crd.name().to_owned(),
-            uid: meta::uid(&value).to_owned(),
+            uid: uid.to_owned(),
         };
         self.context.lifecycle.spawn_until_shutdown(finalizing.run());
     }

@@ -239,7 +239,7 @@ fn merge_part(merged: &mut Value, part: OpenApiPart) {
             None => is_built_in_definition(name),
         };
         if is_taken {
-            new_names.insert(name.clone(), unused_name(&merged["definitions"], name));
+            new_names.insert(name.clone(), unused_name(&merged["definitions"], &definitions, name));
         }
     }
 
@@ -257,9 +257,11 @@ fn merge_part(merged: &mut Value, part: OpenApiPart) {
     }
 }
 
-fn unused_name(definitions: &Value, name: &str) -> String {
+fn unused_name(merged: &Value, own: &Map<String, Value>, name: &str) -> String {
     let mut candidates = (2..).map(|count| format!("{name}_v{count}"));
-    candidates.find(|candidate| definitions.get(candidate).is_none()).unwrap_or_default()
+    candidates
+        .find(|candidate| merged.get(candidate).is_none() && !own.contains_key(candidate))
+        .unwrap_or_default()
 }
 
 /// Points each reference to a definition at the `target_of` its name.
@@ -388,5 +390,14 @@ mod tests {
             json!({"paths": {"/apis/x.io/v1/things": referring}, "parameters": {"limit-1": limit}});
 
         assert_eq!(extract_part(&remote(), &document).paths["/apis/x.io/v1/things"], item(&limit));
+    }
+
+    #[test]
+    fn a_renamed_definition_avoids_the_other_names_of_its_backend() {
+        let mut merged = json!({"paths": {}, "definitions": {"Thing": 1}});
+        let definitions = Map::from_iter([("Thing".to_owned(), json!(2)), ("Thing_v2".to_owned(), json!(3))]);
+
+        merge_part(&mut merged, OpenApiPart { paths: Map::new(), definitions });
+        assert_eq!(merged["definitions"], json!({"Thing": 1, "Thing_v2": 3, "Thing_v3": 2}));
     }
 }

@@ -305,7 +305,13 @@ impl AvailabilityProber {
 
         let mut found = Arc::unwrap_or_clone(found);
         found["status"]["conditions"] = conditions;
-        tracing::info!(name, available = verdict.available, verdict.reason, verdict.message, "an APIService");
+        tracing::info!(
+            name,
+            available = verdict.available,
+            verdict.reason,
+            verdict.message,
+            "the availability of an APIService changed"
+        );
         let outcome = self.send("PUT", &format!("{PATH}/{name}/status"), &found).await?;
 
         if !verdict.available {

@@ -54,13 +54,19 @@ pub enum TokenError {
     #[error("service account token is not valid yet")]
     NotYet,
     /// Issued for other audiences.
-    #[error("token audiences {got:?} is invalid for the target audiences {wanted:?}")]
+    #[error("token audiences {} is invalid for the target audiences {}", quote_list(.got), quote_list(.wanted))]
     Audience {
         /// The token's.
         got: Vec<String>,
         /// The accepted audiences.
         wanted: Vec<String>,
     },
+}
+
+/// A list as Go's `%q` prints it.
+fn quote_list(items: &[String]) -> String {
+    let quoted: Vec<String> = items.iter().map(|item| api_machinery::field::go_quote(item)).collect();
+    format!("[{}]", quoted.join(" "))
 }
 
 #[derive(Deserialize)]
@@ -519,8 +525,9 @@ mod tests {
         assert_eq!((found.iss.as_str(), found.sub.as_str(), found.jti.len()), (ISSUER, "s", 36));
         assert_eq!(tokens.verify(&token, own, at(4661)), Err(TokenError::Expired));
         assert_eq!(tokens.verify(&token, own, at(900)), Err(TokenError::NotYet));
-        let vault = ["vault".to_owned()];
-        assert!(matches!(tokens.verify(&token, &vault, at(2000)), Err(TokenError::Audience { .. })));
+        let error =
+            tokens.verify(&token, &["a".to_owned(), "b".to_owned()], at(2000)).expect_err("other audiences");
+        assert!(error.to_string().ends_with(r#"for the target audiences ["a" "b"]"#), "{error}");
         let other = Tokens::ephemeral(ISSUER, Entropy::seeded(1)).expect("a key");
         assert_eq!(other.verify(&token, own, at(2000)), Err(TokenError::Invalid), "signed with another key");
     }

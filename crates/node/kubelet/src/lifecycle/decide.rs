@@ -10,7 +10,7 @@ use super::backoff::{backoff_start, crash_backoff};
 use super::lost::{UNKNOWN_EXIT_CODE, last_termination, next_restart_count};
 use super::resize::{ResizeMethod, required_resize, resize_action};
 use super::restart::{RestartPolicy, is_outdated, restarts, restarts_after_kill, should_restart_init};
-use super::restart_all::{Interruption, awaits_restart, current_round, interruption};
+use super::restart_all::{Interruption, awaits_restart, current_round, interruption, remaining_start};
 use super::status::{active_deadline, phase_of};
 use super::{
     Action, Decision, EVICTED, Inputs, Operation, ProbeKind, RuntimeContainer, RuntimePod, Sandbox, State,
@@ -285,6 +285,10 @@ fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
 
     kill_containers_of_old_sandboxes(inputs, active, decision);
     sync_ephemeral_containers(inputs, active, decision);
+    if let Some((container, deadline)) = remaining_start(inputs) {
+        decision.wake_at(deadline);
+        return sync_container(inputs, active, container, restarts, decision);
+    }
     if let Some(interruption) = interruption(inputs) {
         return stop_for_restart(inputs, &interruption, decision);
     }

@@ -16,14 +16,42 @@ use crate::pod::{all_containers, is_sidecar, spec};
 const ACTION: &str = "RestartAllContainers";
 /// As upstream, there is no backoff. This keeps a container that exits at once from occupying the node.
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long an exit waits for the remaining starts of its round. A pull or a postStart hook may hang.
+const REMAINING_STARTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn has_rule(pod: &Pod) -> bool {
     let mut rules = all_containers(pod).flat_map(|container| container.restart_policy_rules.iter().flatten());
     rules.any(|rule| rule.action == ACTION)
 }
 
-/// The round of the containers that start now.
-pub fn current_round(inputs: &Inputs<'_>) -> u32 {
+/// The round of a container that starts now.
+pub fn starting_round(inputs: &Inputs<'_>) -> u32 {
+    if remaining_start(inputs).is_some() { latest_round(inputs) } else { current_round(inputs) }
+}
+
+/// The next regular container of a round that another one has ended already, and until when it may still start.
+///
+/// Upstream starts all of them in one sync, before it sees any exit. Otherwise a race would decide which ones run, and
+/// their restart counts would drift apart.
+pub(super) fn remaining_start<'a>(inputs: &Inputs<'a>) -> Option<(&'a Container, Timestamp)> {
+    let exit = triggering_exit(inputs)?;
+    let exited_at = exit.finished_at?;
+    let deadline = exited_at + REMAINING_STARTS_TIMEOUT;
+    if !(exited_at..deadline).contains(&inputs.now) || inputs.runtime.ready_sandbox()?.id != exit.sandbox {
+        return None;
+    }
+
+    let mut later = spec(inputs.pod).containers.iter().skip_while(|container| container.name != exit.name);
+    let untried = later.find(|container| {
+        let newest = inputs.runtime.newest_instance(&container.name);
+        newest.is_none_or(|newest| newest.round < exit.round)
+            && inputs.worker_state.container_record(&container.name).waiting.is_none()
+    })?;
+    Some((untried, deadline))
+}
+
+/// The earliest round that no exit has ended.
+pub(super) fn current_round(inputs: &Inputs<'_>) -> u32 {
     if !has_rule(inputs.pod) {
         return 0;
     }
@@ -65,7 +93,7 @@ pub(super) fn interruption<'a>(inputs: &Inputs<'a>) -> Option<Interruption<'a>> 
     let exited_at = triggering_exit(inputs).and_then(|exit| exit.finished_at).filter(|at| *at <= inputs.now);
     let pause_until = exited_at.map(|at| at + PAUSE).filter(|until| *until > inputs.now);
 
-    if running.is_empty() && pause_until.is_none() {
+    if running.is_empty() && pause_until.is_none() && remaining_start(inputs).is_none() {
         return None;
     }
     Some(Interruption { running, pause_until })

@@ -17,7 +17,7 @@ use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use super::PodWorker;
 use crate::isolation::IsolationError;
 use crate::lifecycle::resize::limits_before_restart;
-use crate::lifecycle::restart_all::{awaits_restart, current_round};
+use crate::lifecycle::restart_all::{awaits_restart, starting_round};
 use crate::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
 use crate::podspec::pod_limits;
@@ -170,7 +170,7 @@ impl PodWorker {
             Action::CreateSandbox { attempt } => self.create_sandbox(attempt),
             Action::StopSandboxes { ids } => self.start_stopping_sandboxes(ids),
             Action::Start { name, restart_count, sandbox, restart_backoff } => {
-                let round = current_round(&self.inputs(&pod, runtime, now));
+                let round = starting_round(&self.inputs(&pod, runtime, now));
                 let start = start_request(&pod, runtime, name, sandbox, restart_count, round, ips);
                 self.operations.start_guards.insert(op.clone(), start.guard.clone());
                 self.operations.start(op.clone(), async move {

@@ -52,7 +52,7 @@ impl Node {
         self.wait_for_start(path, "other", round).await
     }
 
-    async fn restart_kubelet(&mut self) {
+    pub(super) async fn restart_kubelet(&mut self) {
         self.context.shutdown.cancel();
         tokio::time::sleep(Duration::from_millis(10)).await;
         self.context = self.api.context(self.context.clock.clone());
@@ -122,7 +122,8 @@ async fn a_restart_of_all_containers_abandons_a_post_start_hook() {
     let node = Node::new();
     let mut other = container("other", "Never");
     other["lifecycle"] = json!({"postStart": {"exec": {"command": ["hang"]}}});
-    let path = node.pod(json!({}), json!({"containers": [container("main", "Never"), other]}));
+    let containers = [container("main", "Never"), other, container("last", "Never")];
+    let path = node.pod(json!({}), json!({"containers": containers}));
     tokio::time::sleep(Duration::from_secs(5)).await;
     node.runtime.exit("main", 42);
     node.wait_for_start(&path, "main", 1).await;
@@ -130,4 +131,19 @@ async fn a_restart_of_all_containers_abandons_a_post_start_hook() {
     node.runtime.exit("main", 42);
     node.api.delete_pod(&path, 5);
     node.gone(&path).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_after_one_that_exits_at_once_take_part_in_its_round() {
+    let node = Node::new();
+    node.runtime.set_start_delay(Duration::from_millis(500));
+    let containers = ["main", "second", "third"].map(|name| container(name, "Always"));
+    let path = node.pod(json!({}), json!({"containers": containers}));
+
+    for round in 0..2 {
+        node.wait_for_start(&path, "main", round).await;
+        node.runtime.exit("main", 42);
+    }
+    node.wait_for_start(&path, "third", 2).await;
+    assert_eq!(node.runtime.calls("start").len(), 9);
 }

@@ -40,7 +40,10 @@ struct Allocations {
 
 impl Allocations {
     fn request_resize(&mut self, uid: &str, resize: PendingResize) -> ResizeOutcome {
+        // A worker repeats its request at every sync, which must not cost it its turn.
+        let turn = self.deferred.iter().position(|(other, _)| other == uid).unwrap_or(self.deferred.len());
         self.deferred.retain(|(other, _)| other != uid);
+
         if let Some(message) = self.infeasible_message(&resize.requests) {
             return ResizeOutcome::Infeasible(message);
         }
@@ -50,7 +53,7 @@ impl Allocations {
 
         match self.shortage_message(uid, &resize.requests) {
             Some(message) => {
-                self.deferred.push((uid.to_owned(), resize));
+                self.deferred.insert(turn, (uid.to_owned(), resize));
                 ResizeOutcome::Deferred(message)
             }
             None => {
@@ -238,5 +241,18 @@ mod tests {
             ledger.request_resize("a", PendingResize { requests, ..resize(0, 0) }),
             ResizeOutcome::Granted
         );
+    }
+
+    #[test]
+    fn a_deferred_resize_keeps_its_turn_when_it_is_requested_again() {
+        let ledger = AllocationManager::new(1000, 1000, |_: &str| {});
+        ledger.start_granting_resizes([]);
+        ledger.record("large", cpu(1000));
+        for uid in ["first", "second", "first"] {
+            ledger.request_resize(uid, resize(600, 0));
+        }
+
+        ledger.release("large");
+        assert_eq!((ledger.granted("first"), ledger.granted("second")), (Some(cpu(600)), None));
     }
 }

@@ -45,6 +45,9 @@ pub fn restore_grants(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerStat
         && let Some(reported) = pod.status.as_ref().and_then(|status| status.resources.clone())
     {
         *pod_level = reported;
+    } else if pod_rules::status::condition(pod, "PodResizePending").is_some() {
+        // The status would have them, unless the pending resize is what adds them.
+        grants.remove(POD_LEVEL);
     }
     grants
 }
@@ -59,9 +62,7 @@ pub fn with_granted_resources(pod: &Pod, grants: &Grants) -> Pod {
         }
     }
 
-    if let Some(resources) = grants.get(POD_LEVEL) {
-        spec.resources = Some(resources.clone());
-    }
+    spec.resources = grants.get(POD_LEVEL).cloned();
     pod
 }
 

@@ -131,6 +131,25 @@ async fn a_pod_level_resize_while_the_kubelet_was_down_reaches_the_containers() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn added_pod_level_resources_have_no_effect_until_they_fit() {
+    let mut node = Node::new();
+    let requesting = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu}}});
+    let other = node.named_pod("other", "o", requesting("1500m"), json!({}));
+    let path = node.pod(requesting("100m"), json!({}));
+    node.status(&path, "ready", is_ready).await;
+
+    node.update(&path, |pod| pod["spec"]["resources"] = json!({"requests": {"cpu": "1"}}));
+    node.status(&path, "deferred", |status| status["conditions"].to_string().contains("Deferred")).await;
+    node.restart_kubelet().await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(node.api.history(&path).iter().all(|pod| pod["status"]["allocatedResources"].is_null()));
+    assert!(node.runtime.calls("update").is_empty());
+
+    node.api.delete_pod(&other, 1);
+    node.status(&path, "granted", |status| status["allocatedResources"]["cpu"] == "1").await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_resize_policy_applies_to_an_inherited_limit() {
     let node = Node::new();
     let policy = json!({"resizePolicy": [{"resourceName": "memory", "restartPolicy": "RestartContainer"}]});

@@ -116,6 +116,7 @@ partial_structs! {
 
     /// Part of `PodStatus`.
     struct PartialPodStatus {
+        allocated_resources: Option<BTreeMap<String, Quantity>>,
         #[serde(deserialize_with = "optional_list")]
         conditions: Option<Vec<PodCondition>>,
         #[serde(deserialize_with = "optional_list")]
@@ -132,6 +133,7 @@ partial_structs! {
         qos_class: Option<String>,
         reason: Option<String>,
         resource_claim_statuses: Option<Vec<PodResourceClaimStatus>>,
+        resources: Option<Box<ResourceRequirements>>,
         start_time: Option<Time>,
     }
 

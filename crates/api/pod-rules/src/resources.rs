@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::quantity::Quantity;
-use k8s_openapi::api::core::v1::{Node, PodSpec, ResourceRequirements};
+use k8s_openapi::api::core::v1::{Node, PodSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
 use crate::status::condition;
@@ -105,7 +105,7 @@ pub fn allowed_pods(node: &Node) -> i64 {
 /// The pod's effective requests. During a resize the larger of the desired and the allocated or actual amount counts;
 /// an infeasible resize does not count.
 pub fn requests(pod: &impl PodView) -> Resources {
-    aggregate_requests(pod.containers(), pod.resources(), pod.overhead(), |container| {
+    aggregate_requests(pod.containers(), pod_level_requests(pod).as_ref(), pod.overhead(), |container| {
         container_requests(pod, container)
     })
 }
@@ -114,7 +114,7 @@ pub fn requests(pod: &impl PodView) -> Resources {
 pub fn spec_requests(spec: &PodSpec) -> Resources {
     aggregate_requests(
         view::spec_containers(spec),
-        spec.resources.as_ref(),
+        view::requests(spec.resources.as_ref()),
         spec.overhead.as_ref(),
         |container| Resources::of(container.requests),
     )
@@ -122,7 +122,7 @@ pub fn spec_requests(spec: &PodSpec) -> Resources {
 
 /// As [`requests`], with the scoring defaults for containers without a CPU or memory request.
 pub fn nonzero_requests(pod: &impl PodView) -> Resources {
-    aggregate_requests(pod.containers(), pod.resources(), pod.overhead(), |container| {
+    aggregate_requests(pod.containers(), pod_level_requests(pod).as_ref(), pod.overhead(), |container| {
         let mut resources = container_requests(pod, container);
         let is_requested = |name: &str| container.requests.is_some_and(|list| list.contains_key(name));
         if !is_requested("cpu") {
@@ -148,6 +148,24 @@ fn container_requests(pod: &impl PodView, container: ContainerView<'_>) -> Resou
     held
 }
 
+/// The requests of `spec.resources`, with a resize counted as for a container.
+fn pod_level_requests(pod: &impl PodView) -> Option<ResourceList> {
+    let mut requests = view::requests(pod.resources())?.clone();
+    let is_infeasible = is_resize_infeasible(pod);
+
+    for (name, request) in &mut requests {
+        let reported = [pod.allocated_requests(), pod.actual_requests()];
+        let held =
+            reported.into_iter().filter_map(|list| list?.get(name)).max_by_key(|text| amount(name, text));
+        if let Some(held) = held
+            && (is_infeasible || amount(name, held) > amount(name, request))
+        {
+            request.clone_from(held);
+        }
+    }
+    Some(requests)
+}
+
 /// Whether the kubelet reported the pending resize as infeasible.
 pub fn is_resize_infeasible(pod: &impl PodView) -> bool {
     condition(pod, "PodResizePending").is_some_and(|pending| pending.reason.as_deref() == Some("Infeasible"))
@@ -155,7 +173,7 @@ pub fn is_resize_infeasible(pod: &impl PodView) -> bool {
 
 fn aggregate_requests<'a>(
     containers: impl Iterator<Item = ContainerView<'a>>,
-    pod_level: Option<&ResourceRequirements>,
+    pod_level: Option<&ResourceList>,
     overhead: Option<&ResourceList>,
     requests_of: impl Fn(ContainerView<'a>) -> Resources,
 ) -> Resources {
@@ -180,7 +198,7 @@ fn aggregate_requests<'a>(
     }
     running.raise_to(&init_peak);
 
-    for (name, text) in view::requests(pod_level).into_iter().flatten() {
+    for (name, text) in pod_level.into_iter().flatten() {
         if is_pod_level(name) {
             *running.amount_mut(name) = amount(name, text);
         }
@@ -198,4 +216,34 @@ pub fn is_extended(name: &str) -> bool {
 /// Whether a resource can be requested at pod level.
 pub fn is_pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use crate::partial::PartialPod;
+
+    #[test]
+    fn a_pod_level_resize_counts_what_the_pod_still_holds() {
+        // Desired, allocated and actual CPUs, why the resize is pending, and the millicores that count.
+        let cases = [
+            ("1", "3", "2", "", 3000),
+            ("1", "1", "2", "", 2000),
+            ("9", "2", "2", "Deferred", 9000),
+            ("9", "2", "2", "Infeasible", 2000),
+        ];
+        for (desired, allocated, actual, reason, expected) in cases {
+            let pod = json!({
+                "spec": {"resources": {"requests": {"cpu": desired}}},
+                "status": {
+                    "allocatedResources": {"cpu": allocated},
+                    "resources": {"requests": {"cpu": actual}},
+                    "conditions": [{"type": "PodResizePending", "status": "True", "reason": reason}],
+                },
+            });
+            let partial = PartialPod::from_json(&pod.to_string()).expect("a pod");
+            assert_eq!(super::requests(&partial).milli_cpu, expected, "{pod}");
+        }
+    }
 }

@@ -128,6 +128,10 @@ pod_view! {
     fn resource_claims(pod) -> Option<&[PodResourceClaim]> { pod.spec.as_ref()?.resource_claims.as_deref() }
     /// `spec.tolerations`.
     fn tolerations(pod) -> Option<&[Toleration]> { pod.spec.as_ref()?.tolerations.as_deref() }
+    /// `status.allocatedResources`.
+    fn allocated_requests(pod) -> Option<&BTreeMap<String, Quantity>> { pod.status.as_ref()?.allocated_resources.as_ref() }
+    /// `status.resources.requests`.
+    fn actual_requests(pod) -> Option<&BTreeMap<String, Quantity>> { pod.status.as_ref()?.resources.as_ref()?.requests.as_ref() }
     /// `status.conditions`.
     fn conditions(pod) -> Option<&[PodCondition]> { pod.status.as_ref()?.conditions.as_deref() }
     /// `status.extendedResourceClaimStatus`.

@@ -138,8 +138,9 @@ fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
 }
 
 fn is_valid_host(host: &str) -> bool {
-    let port = host.rsplit_once(':').map_or("", |(_, port)| port);
-    port.bytes().all(|byte| byte.is_ascii_digit() || byte == b']')
+    let after_ipv6_address = host.rsplit(']').next().unwrap_or(host);
+    let port = after_ipv6_address.rsplit_once(':').map_or("", |(_, port)| port);
+    port.bytes().all(|byte| byte.is_ascii_digit())
         && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:-[]".contains(&byte))
 }
 
@@ -473,9 +474,16 @@ mod tests {
     #[test]
     fn invalid_image_names_are_not_pulled() {
         let digest = format!("nginx@sha256:{}", "0".repeat(64));
-        for good in
-            ["nginx", "nginx:1.22", "a/b/c:v1_2-x", "host.example:5000/a__b/c-d.e:T", "localhost/x", &digest]
-        {
+        for good in [
+            "nginx",
+            "nginx:1.22",
+            "a/b/c:v1_2-x",
+            "host.example:5000/a__b/c-d.e:T",
+            "localhost/x",
+            "[fd00::a]/x",
+            "[fd00::a]:5000/x",
+            &digest,
+        ] {
             assert!(is_valid_reference(good), "{good}");
         }
         let bad = [
@@ -493,6 +501,7 @@ mod tests {
             "a@sha256:12",
             "a@b",
             "a:1host/b:2",
+            "[fd00::a]:b/x",
         ];
         for bad in bad {
             assert!(!is_valid_reference(bad), "{bad}");

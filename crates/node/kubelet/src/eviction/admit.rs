@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::{Pod, Taint};
 use pod_rules::taints;
 
-use super::{Condition, Conditions, IMMEDIATE_GRACE};
+use super::{Condition, Conditions};
 use crate::lifecycle::EVICTED;
 use crate::pod::is_critical;
 use crate::podspec::qos_class;
@@ -21,7 +21,7 @@ pub(crate) fn pressure_rejection(conditions: &Conditions, pod: &Pod) -> Option<E
 
     let names: Vec<_> = conditions.iter().map(|condition| condition.name()).collect();
     let message = format!("The node had condition: [{}]. ", names.join(" "));
-    Some(Eviction { reason: EVICTED.to_owned(), message, grace: IMMEDIATE_GRACE, disruption_target: false })
+    Some(Eviction::rejection(EVICTED, &message))
 }
 
 /// As in the `Admit` of upstream's eviction manager, memory pressure rejects only BestEffort pods that do not tolerate its taint.
@@ -73,6 +73,6 @@ mod tests {
         }
         let detail =
             pressure_rejection(&states[2], &pod(&json!({}), json!({}), json!({}))).expect("refused").message;
-        assert_eq!(detail, "The node had condition: [DiskPressure MemoryPressure]. ");
+        assert_eq!(detail, "Pod was rejected: The node had condition: [DiskPressure MemoryPressure]. ");
     }
 }

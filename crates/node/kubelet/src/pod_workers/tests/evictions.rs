@@ -43,7 +43,7 @@ async fn new_pods_are_rejected_under_node_pressure() {
     let status = node.status(&path, "refused", |status| status["phase"] == "Failed").await;
     assert_eq!(
         (&status["reason"], &status["message"]),
-        (&json!("Evicted"), &json!("The node had condition: [DiskPressure]. "))
+        (&json!("Evicted"), &json!("Pod was rejected: The node had condition: [DiskPressure]. "))
     );
     tokio::time::sleep(Duration::from_secs(100)).await;
     assert!(node.runtime.calls("start").is_empty() && node.runtime.calls("sandbox").is_empty());

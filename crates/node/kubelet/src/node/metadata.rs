@@ -1,4 +1,4 @@
-//! The labels and annotations of its Node that the kubelet keeps current. Pure.
+//! The labels and annotations of its Node that the kubelet keeps current.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +12,22 @@ use crate::config::Config;
 
 /// Upstream's controller manager attaches volumes only to nodes with this annotation.
 pub(super) const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
+pub(super) const HOSTNAME_LABEL: &str = "kubernetes.io/hostname";
 
 /// The patch that gives an existing Node what a new one would be registered with, if it lacks any of that.
 pub(super) fn registration_patch(labels: &BTreeMap<String, String>, stored: &ObjectMeta) -> Option<Value> {
     let stored_labels = stored.labels.clone().unwrap_or_default();
+    let mut labels = labels.clone();
+
+    // Release 0.3 ignored this label in the flag, and local PersistentVolumes select their node by it.
+    let node_name = stored.name.as_ref();
+    if stored_labels.get(HOSTNAME_LABEL) == node_name && labels.get(HOSTNAME_LABEL) != node_name {
+        tracing::warn!(
+            "the Node keeps its label {HOSTNAME_LABEL}, which volumes may select; change it with kubectl label"
+        );
+        labels.remove(HOSTNAME_LABEL);
+    }
+
     let has_labels = labels.iter().all(|(key, value)| stored_labels.get(key) == Some(value));
     if has_labels && annotation(stored, CONTROLLER_ATTACHES) == Some("true") {
         return None;
@@ -65,5 +77,20 @@ mod tests {
         assert_eq!(patch_for(&["192.0.2.1"]), None);
         assert_eq!(patch_for(&["192.0.2.2", "2001:db8::2"]), annotated(json!("192.0.2.2,2001:db8::2")));
         assert_eq!(patch_for(&[]), annotated(Value::Null));
+    }
+
+    #[test]
+    fn a_hostname_label_from_the_flag_does_not_replace_the_default_of_an_existing_node() {
+        let key = "kubernetes.io/hostname";
+        let config = Config { labels: [(key.to_owned(), "new".to_owned())].into(), ..Config::new("n", "/d") };
+        let labels = crate::node::status::node_labels(&config, &Machine::default());
+        assert_eq!(labels[key], "new");
+
+        for (before, after) in [("n", Value::Null), ("old", json!("new"))] {
+            let stored =
+                serde_json::from_value(json!({"name": "n", "labels": {key: before}})).expect("metadata");
+            let patch = registration_patch(&labels, &stored).expect("a patch");
+            assert_eq!(patch["metadata"]["labels"][key], after);
+        }
     }
 }

@@ -55,8 +55,9 @@ pub(crate) fn allocatable_resources(config: &Config, machine: &Machine, disk_tot
 
 pub(super) fn node_labels(config: &Config, machine: &Machine) -> BTreeMap<String, String> {
     let mut labels = config.labels.clone();
+    labels.entry(super::metadata::HOSTNAME_LABEL.to_owned()).or_insert_with(|| config.node_name.clone());
+
     let well_known = [
-        ("kubernetes.io/hostname", config.node_name.as_str()),
         ("kubernetes.io/os", "linux"),
         ("kubernetes.io/arch", &machine.architecture),
         ("beta.kubernetes.io/os", "linux"),

@@ -35,12 +35,18 @@ struct Socket {
 }
 
 enum Registered {
-    /// A CSI driver, which must be deregistered.
-    Csi { name: String, registration_id: u64 },
+    /// A CSI driver, which has a [`CsiRegistration`].
+    Csi { name: String },
     /// A device plugin, which is connected until this is dropped.
     Device { _connected: DropGuard },
     /// A DRA plugin, which is registered until this is dropped.
     Dra(Arc<Plugin>),
+}
+
+/// Must be deregistered, even if the handshake does not complete.
+struct CsiRegistration {
+    name: String,
+    id: u64,
 }
 
 pub(crate) struct PluginWatcher {
@@ -92,31 +98,34 @@ impl PluginWatcher {
     /// Keeps one plugin registered until its socket disappears.
     async fn keep_registered(self: Arc<Self>, socket: PathBuf, stop: CancellationToken) {
         let plugin = Connection::new(&socket);
-        let handshake = self.handshake_with_retries(&plugin);
-        let Some(registered) = stop.run_until_cancelled(handshake).await else { return };
-
+        let mut csi_registration = None;
         let follow = async {
+            let registered = self.handshake_with_retries(&plugin, &mut csi_registration).await;
             match &registered {
-                Registered::Csi { name, .. } => self.csi.track_volume_limit(name, stop.clone()).await,
+                Registered::Csi { name } => self.csi.track_volume_limit(name, stop.clone()).await,
                 Registered::Dra(plugin) => plugin.watch_health().await,
                 Registered::Device { .. } => {}
             }
+            stop.cancelled().await;
         };
         stop.run_until_cancelled(follow).await;
-        stop.cancelled().await;
 
-        let Registered::Csi { name, registration_id } = registered else { return };
+        let Some(CsiRegistration { name, id }) = csi_registration else { return };
         // A kubelet shutdown leaves drivers registered.
         let shutdown = &self.context.shutdown;
         if !shutdown.is_cancelled() {
-            shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, registration_id)).await;
+            shutdown.run_until_cancelled(registration::deregister(&self.csi, &name, id)).await;
         }
     }
 
-    async fn handshake_with_retries(&self, plugin: &Connection) -> Registered {
+    async fn handshake_with_retries(
+        &self,
+        plugin: &Connection,
+        csi_registration: &mut Option<CsiRegistration>,
+    ) -> Registered {
         let mut backoff = RETRY;
         loop {
-            let detail = match self.handshake(plugin).await {
+            let detail = match self.handshake(plugin, csi_registration).await {
                 Ok(registered) => return registered,
                 Err(error) => error.to_string(),
             };
@@ -126,7 +135,11 @@ impl PluginWatcher {
     }
 
     /// Registers a plugin and tells it the result, as upstream's `GenerateRegisterPluginFunc` does.
-    async fn handshake(&self, plugin: &Connection) -> anyhow::Result<Registered> {
+    async fn handshake(
+        &self,
+        plugin: &Connection,
+        csi_registration: &mut Option<CsiRegistration>,
+    ) -> anyhow::Result<Registered> {
         let mut info: PluginInfo =
             plugin.unary("/pluginregistration.Registration/GetInfo", Empty {}, INFO_TIMEOUT).await?;
         // Without an endpoint, the plugin serves at its registration socket.
@@ -144,9 +157,10 @@ impl PluginWatcher {
                 let connected = self.devices.register_watched(name, &socket, versions).await;
                 connected.map(|connected| Registered::Device { _connected: connected })
             }
-            _ => registration::register(&self.csi, &info)
-                .await
-                .map(|registration_id| Registered::Csi { name: name.clone(), registration_id }),
+            _ => registration::register(&self.csi, &info).await.map(|id| {
+                *csi_registration = Some(CsiRegistration { name: name.clone(), id });
+                Registered::Csi { name: name.clone() }
+            }),
         };
 
         let status = RegistrationStatus {
@@ -173,4 +187,65 @@ fn list_sockets(registry: &Path) -> std::io::Result<BTreeSet<Socket>> {
         }
     }
     Ok(sockets)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use api_machinery::clock::Clock;
+    use serde_json::json;
+
+    use super::*;
+    use crate::config::Config;
+    use crate::csi::messages::CSI_PLUGIN;
+    use crate::events::EventRecorder;
+    use crate::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_csi_driver_that_exits_during_its_handshake_is_deregistered() {
+        let api = FakeApi::default();
+        api.put("nodes/n", json!({}));
+        let directory = tempfile::tempdir().unwrap();
+        let context = api.context(Clock::system());
+        let config = Config::new("n", directory.path());
+        let events = EventRecorder::new(&context, "n", None);
+        let watcher = PluginWatcher {
+            paths: config.paths(),
+            csi: CsiManager::new(
+                context.clone(),
+                &config,
+                events,
+                Arc::default(),
+                Arc::new(host::mount::LinuxMounts),
+            ),
+            devices: DeviceManager::new(context.clone(), &config),
+            dra: DraManager::new(context.clone(), &config),
+            context,
+        };
+
+        let stop = CancellationToken::new();
+        let socket_removal = stop.clone();
+        let info = PluginInfo {
+            r#type: CSI_PLUGIN.into(),
+            name: "d".into(),
+            endpoint: String::new(),
+            supported_versions: vec!["1.0.0".into()],
+        };
+        let service = grpc::Service::default()
+            .unary("/pluginregistration.Registration/GetInfo", move |Empty {}| ready(Ok(info.clone())))
+            .unary("/csi.v1.Node/NodeGetCapabilities", |Empty {}| ready(Ok(Empty {})))
+            .unary("/csi.v1.Node/NodeGetInfo", |Empty {}| ready(Ok(Empty {})))
+            .unary("/pluginregistration.Registration/NotifyRegistrationStatus", move |Empty {}| {
+                socket_removal.cancel();
+                std::future::pending::<Result<Empty, grpc::Status>>()
+            });
+        let socket = directory.path().join("d.sock");
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(grpc::serve(tokio::net::UnixListener::bind(&socket).unwrap(), service));
+
+        Arc::new(watcher).keep_registered(socket, stop).await;
+        let csi_node = api.get("csinodes/n").unwrap();
+        assert!(csi_node["spec"]["drivers"][0].is_null(), "{csi_node}");
+    }
 }

@@ -56,7 +56,10 @@ pub(crate) async fn register(csi: &CsiManager, info: &PluginInfo) -> anyhow::Res
         bail!("no handler registered for plugin type: {kind}");
     }
     if !supported_versions.iter().any(|version| version.trim_start_matches('v').starts_with("1.")) {
-        bail!("none of the CSI versions {supported_versions:?} of {name} is supported, only 1.x is");
+        bail!(
+            "none of the CSI versions [{}] of {name} is supported, only 1.x is",
+            supported_versions.join(" ")
+        );
     }
 
     let endpoint = Path::new(endpoint.strip_prefix("unix://").unwrap_or(endpoint));

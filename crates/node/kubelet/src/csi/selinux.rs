@@ -37,7 +37,7 @@ fn mount_label(pod: &Pod, volume: &str) -> anyhow::Result<Option<String>> {
     }
     labels.dedup();
     if labels.len() > 1 {
-        bail!("volume {volume} is used with multiple SELinux labels: {labels:?}");
+        bail!("volume {volume} is used with multiple SELinux labels: {}", labels.join(" and "));
     }
 
     let Some(label) = labels.pop() else { return Ok(None) };

@@ -445,8 +445,9 @@ fn check_lifecycle_mode(record: &VolumeRecord, driver: &CSIDriverSpec) -> anyhow
         return Ok(());
     }
     Err(anyhow!(
-        "volume mode {mode:?} not supported by driver {} (only supports {supported:?})",
-        record.driver_name
+        "volume mode {mode:?} not supported by driver {} (only supports {})",
+        record.driver_name,
+        supported.join(", ")
     ))
 }
 

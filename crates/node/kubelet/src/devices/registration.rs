@@ -56,7 +56,10 @@ impl DeviceManager {
         versions: &[String],
     ) -> anyhow::Result<DropGuard> {
         if !versions.iter().any(|version| version == VERSION) {
-            bail!("manager version, {VERSION}, is not among plugin supported versions {versions:?}");
+            bail!(
+                "manager version, {VERSION}, is not among plugin supported versions [{}]",
+                versions.join(" ")
+            );
         }
         validate_resource_name(resource)?;
 

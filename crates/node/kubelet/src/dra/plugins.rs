@@ -85,7 +85,9 @@ impl Plugins {
         else {
             let supported: Vec<&str> = SERVICES.iter().map(|service| service.name).collect();
             bail!(
-                "none of services supported by the plugin ({services:?}) are supported by the kubelet ({supported:?})"
+                "none of services supported by the plugin ({}) are supported by the kubelet ({})",
+                services.join(", "),
+                supported.join(", ")
             );
         };
 

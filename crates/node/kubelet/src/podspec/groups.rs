@@ -31,7 +31,7 @@ impl PodCgroupNames {
         let driver = *self.reported.get_or_init(|| reported);
         if driver != self.configured {
             tracing::info!(
-                ?driver,
+                driver = if driver == Driver::Systemd { "systemd" } else { "cgroupfs" },
                 "using the container runtime's cgroup driver instead of the configured one"
             );
         }

@@ -88,12 +88,15 @@ impl Schedule {
             return Err(format!("expected exactly 5 fields, found {}: [{}]", fields.len(), fields.join(" ")));
         };
 
+        let minutes = parse_field(minutes, &MINUTE)?;
+        let hours = parse_field(hours, &HOUR)?;
         let days = parse_field(days, &DAY)?;
+        let months = parse_field(months, &MONTH)?;
         let weekdays = parse_field(weekdays, &WEEKDAY)?;
         Ok(Self::Calendar(Calendar {
-            minutes: parse_field(minutes, &MINUTE)?.numbers,
-            hours: parse_field(hours, &HOUR)?.numbers,
-            months: parse_field(months, &MONTH)?.numbers,
+            minutes: minutes.numbers,
+            hours: hours.numbers,
+            months: months.numbers,
             days: days.numbers,
             weekdays: weekdays.numbers,
             any_day: days.is_wildcard,
@@ -271,6 +274,7 @@ mod tests {
             ("", "empty spec string"),
             ("* * * *", "expected exactly 5 fields, found 4: [* * * *]"),
             ("60 * * * *", "end of range (60) above maximum (59): 60"),
+            ("99 * 99 * *", "end of range (99) above maximum (59): 99"),
             ("* * 0 * *", "beginning of range (0) below minimum (1): 0"),
             ("* * * * 5-2", "beginning of range (5) beyond end of range (2): 5-2"),
             ("*/0 * * * *", "step of range should be a positive number: */0"),

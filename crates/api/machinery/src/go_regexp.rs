@@ -27,7 +27,11 @@ pub fn translate(source: &str) -> String {
             '\\' if translator.skip("B") => translator.out.push_str(r"(?-u:\B)"),
             '\\' => translator.escape(),
             '[' => translator.class(),
-            '(' => translator.group(),
+            '(' => {
+                if translator.repeated_flags().is_none() {
+                    translator.group();
+                }
+            }
             '{' => translator.brace(),
             other => translator.out.push(other),
         }
@@ -138,6 +142,28 @@ impl<'a> Translator<'a> {
         }
     }
 
+    /// In Go, an operator after flags repeats what is before them, so `a(?i)+` becomes `a+(?i)`. Returns `None` at any other group.
+    fn repeated_flags(&mut self) -> Option<()> {
+        let text = self.rest.strip_prefix('?')?;
+        let (flags, after) = text.split_at(text.bytes().take_while(|byte| b"ims-".contains(byte)).count());
+        let after = after.strip_prefix(')')?;
+        let length = match after.bytes().next()? {
+            b'*' | b'+' | b'?' => 1,
+            b'{' if starts_with_repeat_count(&after[1..]) => after.find('}')? + 1,
+            _ => return None,
+        };
+
+        let (operator, rest) = after.split_at(length);
+        self.rest = rest;
+        // After another operator, a question mark would make that one lazy.
+        self.out.push_str(if operator == "?" { "{0,1}" } else { operator });
+        if self.skip("?") {
+            self.out.push('?');
+        }
+        self.out.push_str(&format!("(?{flags})"));
+        Some(())
+    }
+
     /// Go allows a name to repeat, and to start with a digit. Such a group keeps only its number.
     fn group(&mut self) {
         self.out.push('(');
@@ -246,6 +272,23 @@ impl<'a> Translator<'a> {
             Some('\\') => self.escape(),
             Some(character) => self.push_literal(character),
             None => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::translate;
+
+    #[test]
+    fn an_operator_after_flags_repeats_what_precedes_them() {
+        for (source, expected) in [
+            ("a(?i)+b", "a+(?i)b"),
+            ("a(?s-i){2,3}?", "a{2,3}?(?s-i)"),
+            ("a+(?i)?", "a+{0,1}(?i)"),
+            ("(?i)a+(?i:b)+", "(?i)a+(?i:b)+"),
+        ] {
+            assert_eq!(translate(source), expected);
         }
     }
 }

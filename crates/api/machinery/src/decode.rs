@@ -12,6 +12,7 @@ use std::fmt;
 use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
 use serde_json::map::Entry;
 use serde_json::{Map, Number, Value};
+use small_code::StableSort;
 
 use crate::field::{Path, go_quote};
 use crate::schema::{Kind, View};
@@ -48,7 +49,7 @@ pub enum Format {
 pub struct Decoded {
     /// The decoded value. Of duplicate fields the last wins.
     pub value: Value,
-    /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, in the order of the bytes, each once.
+    /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, each once and in upstream's order.
     pub findings: Vec<String>,
 }
 
@@ -96,7 +97,7 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
         return Err(DecodeError::TooDeep);
     }
 
-    let findings = RefCell::default();
+    let findings = RefCell::new(Findings::new(schema));
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
     let value = seed.deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
@@ -162,7 +163,7 @@ fn with_findings(
     findings: RefCell<Findings>,
 ) -> Result<Decoded, DecodeError> {
     let findings = findings.into_inner();
-    value.map(|value| Decoded { value, findings: findings.list })
+    value.map(|value| Decoded { value, findings: findings.into_list() })
 }
 
 /// Whether a value is nested too deeply to be stored, such as after a patch.
@@ -198,32 +199,84 @@ impl MemoryBudget {
     }
 }
 
+/// The passes in which upstream's `schemaCoercingDecoder` reads a custom resource. A built-in kind has only the first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Pass {
+    Parsing,
+    Metadata,
+    Pruning,
+    EmbeddedMetadata,
+}
+
 /// Deduplicated strict decoding errors, and the memory used so far.
 #[derive(Default)]
 pub(crate) struct Findings {
-    pub(crate) list: Vec<String>,
+    list: Vec<(Pass, String)>,
     seen: BTreeSet<String>,
     memory: MemoryBudget,
+    is_custom_resource: bool,
 }
 
 impl Findings {
-    pub(crate) fn add_unknown(&mut self, path: &Path<'_>) {
-        self.add("unknown", path);
+    pub(crate) fn new(root: Option<View<'_>>) -> Findings {
+        let metadata = root.and_then(|root| root.field("metadata"));
+        let is_custom_resource = metadata.is_some_and(|metadata| metadata.resolve().is_custom_metadata);
+        Findings { is_custom_resource, ..Findings::default() }
+    }
+
+    /// Those of parsing are in the order of the bytes, and those of each later pass are sorted.
+    pub(crate) fn into_list(mut self) -> Vec<String> {
+        self.list.stable_sort_by(|a, b| if a.0 == Pass::Parsing { a.0.cmp(&b.0) } else { a.cmp(b) });
+        self.list.into_iter().map(|(_, message)| message).collect()
+    }
+
+    fn count(&self) -> usize {
+        self.list.len()
+    }
+
+    pub(crate) fn add_unknown(&mut self, path: &Path<'_>, parent: View<'_>) {
+        if self.count() >= MAX_FINDINGS {
+            return;
+        }
+
+        let pass = if !self.is_custom_resource {
+            Pass::Parsing
+        } else if !parent.resolve().is_custom_metadata {
+            Pass::Pruning
+        } else if path.to_string().starts_with("metadata.") {
+            Pass::Metadata
+        } else {
+            Pass::EmbeddedMetadata
+        };
+        self.add(pass, finding("unknown", path));
+    }
+
+    /// Upstream parses a custom resource without its schema, so an unknown field can be a duplicate too. The findings of the
+    /// field's object start at `first`.
+    fn add_if_repeated(&mut self, path: &Path<'_>, first: usize) {
+        if self.is_custom_resource && self.count() < MAX_FINDINGS {
+            let unknown = finding("unknown", path);
+            if self.list[first..].iter().any(|(_, message)| *message == unknown) {
+                self.add_duplicate(path);
+            }
+        }
     }
 
     fn add_duplicate(&mut self, path: &Path<'_>) {
-        self.add("duplicate", path);
+        if self.count() < MAX_FINDINGS {
+            self.add(Pass::Parsing, finding("duplicate", path));
+        }
     }
 
-    fn add(&mut self, what: &str, path: &Path<'_>) {
-        if self.list.len() >= MAX_FINDINGS {
-            return;
-        }
-        let message = format!("{what} field {}", go_quote(&path.to_string()));
+    fn add(&mut self, pass: Pass, message: String) {
         if self.seen.insert(message.clone()) {
-            self.list.push(message);
+            self.list.push((pass, message));
         }
     }
+}
+
+fn finding(what: &str, path: &Path<'_>) -> String {
+    format!("{what} field {}", go_quote(&path.to_string()))
 }
 
 /// Deserializes the value at one path.
@@ -309,6 +362,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Value, A::Error> {
         let depth = self.child_depth()?;
+        let first_finding = self.findings.borrow().count();
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
             let others = fields.len();
@@ -316,9 +370,14 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             let path = self.path.child(entry.key());
             let schema = self.schema.and_then(|parent| parent.field(entry.key()));
 
-            if schema.is_none() && self.schema.is_some_and(is_closed) {
+            if schema.is_none()
+                && let Some(parent) = self.schema
+                && is_closed(parent)
+            {
                 entries.next_value::<de::IgnoredAny>()?;
-                self.findings.borrow_mut().add_unknown(&path);
+                let mut findings = self.findings.borrow_mut();
+                findings.add_if_repeated(&path, first_finding);
+                findings.add_unknown(&path, parent);
                 continue;
             }
             if matches!(entry, Entry::Occupied(_)) {

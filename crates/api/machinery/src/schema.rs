@@ -198,6 +198,9 @@ pub struct Node {
     /// Whether fields that the schema does not know are kept and not unknown.
     #[serde(default, skip_serializing_if = "is_false")]
     pub preserve_unknown: bool,
+    /// Whether this is part of the metadata of a custom resource, or of a resource embedded in one.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub is_custom_metadata: bool,
     /// How Go holds the field that this node describes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub presence: Presence,

@@ -57,9 +57,9 @@ pub fn strict_error(findings: &[String], kind: &str, version: &str) -> ApiError 
 
 /// Removes unknown and null fields, as decoding does, and returns the unknown ones.
 pub fn prune(value: &mut Value, schema: View<'_>) -> Vec<String> {
-    let mut findings = Findings::default();
+    let mut findings = Findings::new(Some(schema));
     prune_at(value, schema, &Path::root(), &mut findings);
-    findings.list
+    findings.into_list()
 }
 
 fn prune_at(value: &mut Value, schema: View<'_>, path: &Path<'_>, findings: &mut Findings) {
@@ -74,7 +74,7 @@ fn prune_at(value: &mut Value, schema: View<'_>, path: &Path<'_>, findings: &mut
                 }
                 None => {
                     if closed {
-                        findings.add_unknown(&path.child(key));
+                        findings.add_unknown(&path.child(key), schema);
                     }
                     !closed
                 }

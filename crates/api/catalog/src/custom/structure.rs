@@ -225,7 +225,7 @@ impl ArenaBuilder<'_> {
             Kind::Ref(id) => Kind::Ref(self.copy(view_of(*id))),
             scalar => scalar.clone(),
         };
-        self.arena.add(Node { kind, ..from.node().clone() })
+        self.arena.add(Node { kind, is_custom_metadata: true, ..from.node().clone() })
     }
 }
 
@@ -292,6 +292,21 @@ mod tests {
         let expected =
             json!({"spec": {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "a"}, "data": {"c": 1}}});
         assert_eq!((value, findings), (expected, vec!["unknown field \"spec.metadata.b\"".to_owned()]));
+    }
+
+    #[test]
+    fn findings_are_in_the_order_of_upstreams_passes() {
+        let schema = json!({"type": "object", "properties": {
+            "embedded": {"type": "object", "x-kubernetes-embedded-resource": true},
+            "size": {"type": "integer"},
+        }});
+        let body = br#"{"embedded": {"metadata": {"x": 1}}, "z": 1, "z": 2, "a": 1, "metadata": {"y": 1}, "size": 1, "size": 2}"#;
+
+        let decoded = decode::json(body, Some(built(&schema).view(ROOT))).expect("JSON");
+        let duplicates = ["z", "size"].map(|path| format!("duplicate field {path:?}"));
+        let unknown =
+            ["metadata.y", "a", "z", "embedded.metadata.x"].map(|path| format!("unknown field {path:?}"));
+        assert_eq!(decoded.findings, [&duplicates[..], &unknown].concat());
     }
 
     #[test]

@@ -19,7 +19,7 @@ use std::cell::RefCell;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde_json::Value;
 
-use super::{DecodeError, Decoded, MAX_BYTES, ValueSeed, classify_error, json, with_findings};
+use super::{DecodeError, Decoded, Findings, MAX_BYTES, ValueSeed, classify_error, json, with_findings};
 use crate::field::Path;
 use crate::schema::View;
 
@@ -50,7 +50,7 @@ pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, 
 
 fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
     tree::with_document(text, |document| {
-        let findings = RefCell::default();
+        let findings = RefCell::new(Findings::new(schema));
         let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
         let value = seed.deserialize(&document.root).map_err(|error| classify_error(&error, false));
         let mut decoded = with_findings(value, findings)?;

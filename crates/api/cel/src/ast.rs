@@ -11,6 +11,8 @@ pub struct Expr {
     pub node: Node,
     /// The kind of its type: set by the checker.
     pub class: CostClass,
+    /// Whether cel-go computes it in advance, so that it has no price: set by the checker.
+    pub is_constant: bool,
 }
 
 /// The part of a type that the cost estimate depends on.
@@ -204,7 +206,7 @@ pub struct ComprehensionCost {
 }
 
 impl Fold {
-    /// The cost of the macro's expansion in cel-go, where a variable or operator costs 1 and a new list 10.
+    /// The estimated cost of the macro's expansion in cel-go, where a variable or operator costs 1 and a new list 10.
     pub fn cost(self) -> ComprehensionCost {
         match self {
             Fold::All => ComprehensionCost { once: 1, each: 3, taken: 0, skipped: 0 },
@@ -216,6 +218,16 @@ impl Fold {
             Fold::TransformMapEntry => ComprehensionCost { once: 31, each: 0, taken: 2, skipped: 1 },
             Fold::SortBy => ComprehensionCost { once: 34, each: 0, taken: 12, skipped: 1 },
         }
+    }
+
+    /// The price at run time, where the empty accumulator is a constant and a skipped item is free.
+    pub fn price(self) -> ComprehensionCost {
+        let once = match self {
+            Fold::ExistsOne => 2,
+            Fold::SortBy => 14,
+            _ => 1,
+        };
+        ComprehensionCost { once, skipped: 0, ..self.cost() }
     }
 
     /// Whether its body is a condition.
@@ -241,14 +253,31 @@ impl Expr {
 
     /// Whether this is a type conversion of a literal, or of another such conversion.
     pub fn converts_constant(&self) -> bool {
+        self.converted()
+            .is_some_and(|argument| matches!(argument.node, Node::Literal(_)) || argument.converts_constant())
+    }
+
+    /// The argument, if this is a type conversion.
+    pub fn converted(&self) -> Option<&Expr> {
         const CONVERSIONS: [&str; 10] =
             ["bool", "bytes", "double", "duration", "dyn", "int", "string", "timestamp", "type", "uint"];
 
-        let Node::Call(call) = &self.node else { return false };
-        let (None, [argument]) = (&call.target, &call.arguments[..]) else { return false };
+        let Node::Call(call) = &self.node else { return None };
+        let (None, [argument]) = (&call.target, &call.arguments[..]) else { return None };
+        CONVERSIONS.contains(&call.function.as_str()).then_some(argument)
+    }
 
-        CONVERSIONS.contains(&call.function.as_str())
-            && (matches!(argument.node, Node::Literal(_)) || argument.converts_constant())
+    /// Whether this is a variable, followed by any fields and indices.
+    pub fn is_attribute(&self) -> bool {
+        match &self.node {
+            _ if self.is_constant => false,
+            Node::Ident(_) => true,
+            Node::Select(select) => !select.test_only && select.operand.is_attribute(),
+            Node::Call(call) => {
+                matches!(call.function.as_str(), "_[_]" | "_[?_]") && call.arguments[0].is_attribute()
+            }
+            _ => false,
+        }
     }
 
     /// The name that a chain of selections spells, such as `a.b.c`.

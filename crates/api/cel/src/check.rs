@@ -243,7 +243,20 @@ impl Checker<'_> {
         };
 
         expr.class = CostClass::of(&self.resolved(&ty));
+        expr.is_constant = self.is_constant(expr);
         ty
+    }
+
+    /// Follows cel-go's `decOptimize`. The children have been checked.
+    fn is_constant(&self, expr: &Expr) -> bool {
+        let names_type = |name: &str| type_named(name).is_some() && !self.starts_with_local(name);
+        match &expr.node {
+            Node::Literal(_) => true,
+            Node::Ident(name) => names_type(name),
+            Node::Select(select) => select.variable.as_deref().is_some_and(names_type),
+            Node::List(_) | Node::Map(_) => expr.children().iter().all(|child| child.is_constant),
+            _ => expr.converted().is_some_and(|argument| argument.is_constant),
+        }
     }
 
     fn check_in_scope(&mut self, names: Vec<(String, Type)>, body: &mut Expr) -> Type {

@@ -1,8 +1,8 @@
 //! Cost formulas of functions, over ranges of sizes. The estimator passes the bounds of schemas, the evaluator actual
 //! sizes.
 //!
-//! The figures are upstream's, since they decide which rules are accepted. The evaluator charges extra where an
-//! operation can produce more than its formula covers (long lists, regular expressions that expand).
+//! The figures are upstream's, since they decide which rules are accepted. [`crate::meter`] also counts the work that
+//! they do not cover.
 
 /// The cost limit of one evaluation.
 pub const PER_CALL_LIMIT: u64 = 1_000_000;
@@ -105,6 +105,10 @@ pub enum Charge {
     Authorization,
     /// A traversal of the string at this position; the result is no longer than it.
     Text(usize),
+    /// A traversal of the first string, rounded down at run time.
+    Search,
+    /// A traversal of a prefix or suffix, at run time of no more than the whole string.
+    Affix,
     /// A traversal of the first string. The static estimate counts it as one.
     Parse,
     /// Two traversals of the first string; the result has at most that many parts.
@@ -152,6 +156,24 @@ pub enum Charge {
 }
 
 impl Charge {
+    /// The cost at run time, given the actual size of the operand at each position.
+    pub(crate) fn of_sizes(self, size: &dyn Fn(usize) -> u64) -> u64 {
+        let traversal = |length: u64| Range::exactly(length).traversal_cost().max;
+        match self {
+            Charge::Free => 0,
+            Charge::One => 1,
+            Charge::Search => size(0) / 10,
+            Charge::Affix => traversal(size(0).min(size(1))),
+            Charge::InRange { parses_text } => {
+                traversal(2 * size(0)) + if parses_text { traversal(size(1)) } else { 0 }
+            }
+            Charge::RangeInRange { parses_text } => {
+                Charge::InRange { parses_text }.of_sizes(size) + traversal(size(0)) + 1
+            }
+            _ => self.estimate(&[Range::exactly(size(0)), Range::exactly(size(1))], None).cost.max,
+        }
+    }
+
     /// Applies the formula to the sizes of the target and the arguments. `elements` is the size of the target's items, if
     /// they are strings.
     pub fn estimate(self, sizes: &[Range], elements: Option<Range>) -> Estimate {
@@ -163,6 +185,8 @@ impl Charge {
             Charge::One => (one, None),
             Charge::Authorization => (Range::exactly(350_000), None),
             Charge::Text(index) => (size(index).traversal_cost(), Some(Range::up_to(size(index).max))),
+            Charge::Search => return Charge::Text(0).estimate(sizes, elements),
+            Charge::Affix => return Charge::Text(1).estimate(sizes, elements),
             Charge::Parse => (size(0).traversal_cost(), None),
             Charge::Split => (size(0).scaled(2.0 * STRING_TRAVERSAL_COST), Some(Range::up_to(size(0).max))),
             Charge::Replace => (

@@ -6,9 +6,9 @@ use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use crate::ast::{Bind, Call, Comprehension, Entry, Expr, Fold, ListItem, Literal, Message, Node, Select};
-use crate::cost::{Charge, NEW_LIST, NEW_MAP, NEW_MESSAGE, Range};
+use crate::cost::{NEW_LIST, NEW_MAP, NEW_MESSAGE};
 use crate::library::{self, Outcome};
-use crate::meter::Meter;
+use crate::meter::{Dispatch, Meter, VALUES_PER_UNIT};
 use crate::mutation;
 use crate::value::{EvalError, Key, List, Map, Text, Value};
 
@@ -44,13 +44,13 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             Node::Literal(literal) => Ok(literal_value(literal)),
             Node::Ident(name) => self.lookup_name(name),
             Node::Select(select) => self.eval_select(select),
-            Node::Call(call) => self.eval_call(call),
-            Node::List(items) => self.eval_list(items),
-            Node::Map(entries) => self.eval_map(entries),
+            Node::Call(call) => self.eval_call(call, expr.is_constant),
+            Node::List(items) => self.eval_list(items, expr.is_constant),
+            Node::Map(entries) => self.eval_map(entries, expr.is_constant),
             Node::Message(message) => self.eval_message(message),
             Node::Fold(fold) => self.eval_comprehension(fold),
             Node::Bind(bind) => {
-                self.meter.charge(10)?;
+                self.meter.surcharge(1)?;
                 let value = self.eval(&bind.value)?;
                 self.eval_with_local(&bind.name, value, &bind.body)
             }
@@ -66,15 +66,16 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     }
 
     fn lookup_name(&mut self, name: &'a str) -> Outcome<'a> {
-        self.meter.charge(1)?;
-
         if let Some((_, value)) = self.locals.iter().rev().find(|(known, _)| *known == name) {
+            self.meter.charge(1)?;
             return Ok(value.clone());
         }
         if let Some(found) = self.variables.variable(name) {
+            self.meter.charge(1)?;
             return found;
         }
 
+        self.meter.charge_work(2)?;
         match crate::check::type_named(name) {
             Some(ty) => Ok(Value::Type(Rc::new(ty))),
             None => Err(EvalError::NoAttribute(name.to_owned())),
@@ -92,10 +93,6 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
 
         let operand = self.eval(&select.operand)?;
-        if !select.test_only {
-            self.meter.charge(1)?;
-        }
-
         let (found, optional) = match &operand {
             Value::Optional(None) => (None, true),
             Value::Optional(Some(inner)) => (select_field(inner, &select.field)?, true),
@@ -105,6 +102,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
             return Ok(Value::Bool(found.is_some()));
         }
 
+        self.charge_qualifier(optional && found.is_none())?;
         match found {
             Some(value) if optional => Ok(Value::some(value)),
             Some(value) => Ok(value),
@@ -113,17 +111,43 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    fn eval_call(&mut self, call: &'a Call) -> Outcome<'a> {
+    /// Charges for a field or an index. An optional one that is absent has no price.
+    fn charge_qualifier(&mut self, is_absent: bool) -> Result<(), EvalError> {
+        if is_absent { self.meter.charge_work(2) } else { self.meter.charge(1) }
+    }
+
+    /// A branch of `?:`, or an index. cel-go makes these part of the enclosing attribute, where their variable is free.
+    fn eval_in_attribute(&mut self, expr: &'a Expr) -> Outcome<'a> {
+        let value = self.eval(expr)?;
+        if expr.is_attribute() {
+            self.meter.refund_variable()?;
+        }
+        Ok(value)
+    }
+
+    /// Indexing takes any kind of number, and tells a missing key from a wrong operand itself.
+    fn eval_index(&mut self, operand: &'a Expr, key: &'a Expr, optional: bool) -> Outcome<'a> {
+        let operand = self.eval(operand)?;
+        let key = self.eval_in_attribute(key)?;
+
+        let found = library::index(&operand, &key, optional);
+        self.charge_qualifier(matches!(found, Ok(Value::Optional(None))))?;
+        found
+    }
+
+    fn eval_call(&mut self, call: &'a Call, is_constant: bool) -> Outcome<'a> {
         match (call.function.as_str(), &call.arguments[..]) {
             ("_&&_", [left, right]) => return self.eval_logical(left, right, false),
             ("_||_", [left, right]) => return self.eval_logical(left, right, true),
             ("_?_:_", [condition, yes, no]) => {
                 return match self.eval(condition)? {
-                    Value::Bool(true) => self.eval(yes),
-                    Value::Bool(false) => self.eval(no),
+                    Value::Bool(true) => self.eval_in_attribute(yes),
+                    Value::Bool(false) => self.eval_in_attribute(no),
                     _ => Err(EvalError::NoOverload),
                 };
             }
+            ("_[_]", [operand, key]) => return self.eval_index(operand, key, false),
+            ("_[?_]", [operand, key]) => return self.eval_index(operand, key, true),
             ("or" | "orValue", [fallback]) => return self.eval_optional_fallback(call, fallback),
             _ => {}
         }
@@ -132,32 +156,16 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         for argument in call.target.iter().chain(&call.arguments) {
             values.push(self.eval(argument)?);
         }
-        self.call_overload(call, &values)
+        self.call_overload(call, dispatch_of(call, is_constant), &values)
     }
 
     /// Calls the first overload that fits the values.
-    fn call_overload(&mut self, call: &'a Call, values: &[Value<'a>]) -> Outcome<'a> {
-        // Indexing takes any kind of number, and tells a missing key from a wrong operand itself.
-        if let (function @ ("_[_]" | "_[?_]"), [operand, key]) = (call.function.as_str(), values) {
-            self.meter.charge(1)?;
-            return library::index(operand, key, function == "_[?_]");
-        }
-
+    fn call_overload(&mut self, call: &'a Call, dispatch: Dispatch, values: &[Value<'a>]) -> Outcome<'a> {
         let function = call.resolved.function.ok_or(EvalError::NoOverload)?;
         let mut candidates = call.resolved.overloads.iter().map(|index| &function.overloads[*index]);
         let overload = candidates.find(|overload| overload.accepts(values)).ok_or(EvalError::NoOverload)?;
 
-        let cost = match overload.charge {
-            Charge::Free => 0,
-            Charge::One => 1,
-            // The charge is for the worst case, even if a function such as `in` can stop early.
-            charge => {
-                let sizes: Vec<Range> = values.iter().map(|value| Range::exactly(value.size())).collect();
-                charge.estimate(&sizes, None).cost.max
-            }
-        };
-
-        self.meter.charge(cost)?;
+        self.meter.charge_call(overload.charge, dispatch, values)?;
         (overload.call)(&mut self.meter, values)
     }
 
@@ -194,11 +202,16 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    fn eval_list(&mut self, items: &'a [ListItem]) -> Outcome<'a> {
-        // Upstream builds a constant list or map once, and for free. At the full price, `x in ['a', 'b']` in a loop would
-        // reach the limit several times sooner.
-        let is_constant = items.iter().all(|item| is_literal(&item.value));
-        self.meter.charge(if is_constant { NEW_LIST.min(1 + items.len() as u64 / 4) } else { NEW_LIST })?;
+    /// Upstream builds a constant list or map once, and for free. Here it is built each time, for at most its usual price.
+    fn charge_literal(&mut self, price: u64, values: usize, is_constant: bool) -> Result<(), EvalError> {
+        if !is_constant {
+            return self.meter.charge(price);
+        }
+        self.meter.charge_work((1 + values).min(price as usize * VALUES_PER_UNIT))
+    }
+
+    fn eval_list(&mut self, items: &'a [ListItem], is_constant: bool) -> Outcome<'a> {
+        self.charge_literal(NEW_LIST, items.len(), is_constant)?;
 
         let mut values = Vec::with_capacity(items.len());
         for item in items {
@@ -209,9 +222,8 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         Ok(Value::list(values))
     }
 
-    fn eval_map(&mut self, entries: &'a [Entry]) -> Outcome<'a> {
-        let is_constant = entries.iter().all(|entry| is_literal(&entry.key) && is_literal(&entry.value));
-        self.meter.charge(if is_constant { NEW_MAP.min(1 + entries.len() as u64) } else { NEW_MAP })?;
+    fn eval_map(&mut self, entries: &'a [Entry], is_constant: bool) -> Outcome<'a> {
+        self.charge_literal(NEW_MAP, 2 * entries.len(), is_constant)?;
 
         let mut map = BTreeMap::new();
         for entry in entries {
@@ -243,7 +255,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
     }
 
     fn eval_optional_map(&mut self, bind: &'a Bind, flat: bool) -> Outcome<'a> {
-        self.meter.charge(10)?;
+        self.meter.charge(2)?;
         match self.eval(&bind.value)? {
             Value::Optional(None) => Ok(Value::Optional(None)),
             Value::Optional(Some(inner)) => {
@@ -256,7 +268,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
 
     fn eval_comprehension(&mut self, fold: &'a Comprehension) -> Outcome<'a> {
         let range = self.eval(&fold.range)?;
-        self.meter.charge(fold.fold.cost().once)?;
+        self.meter.charge(fold.fold.price().once)?;
 
         let has_two_variables = fold.second.is_some();
         let depth = self.locals.len();
@@ -285,7 +297,7 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         items: impl Iterator<Item = (Value<'a>, Option<Value<'a>>)>,
     ) -> Outcome<'a> {
         let mut state = Accumulator::of(fold.fold);
-        let price = fold.fold.cost();
+        let price = fold.fold.price();
 
         for (first, second) in items {
             self.meter.charge(price.each)?;
@@ -315,18 +327,26 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         fold: &'a Comprehension,
         state: &mut Accumulator<'a>,
     ) -> Result<ControlFlow<()>, EvalError> {
-        let price = fold.fold.cost();
+        let price = fold.fold.price();
         if let Some(filter) = &fold.filter
             && !expect_bool(self.eval(filter)?)?
         {
-            self.meter.charge(price.skipped)?;
+            self.meter.surcharge(1)?;
             return Ok(ControlFlow::Continue(()));
         }
 
         let variable_index = self.first_variable_index(fold);
         let found = self.eval(&fold.body);
         let taken = !fold.fold.has_predicate_body() || matches!(found, Ok(Value::Bool(true)));
-        self.meter.charge(if taken { price.taken } else { price.skipped })?;
+        let appends_constant =
+            fold.body.is_constant && matches!(fold.fold, Fold::Map | Fold::TransformList | Fold::SortBy);
+        if appends_constant {
+            self.meter.charge(price.taken - NEW_LIST)?;
+        } else if taken {
+            self.meter.charge(price.taken)?;
+        } else {
+            self.meter.surcharge(1)?;
+        }
 
         let (_, variable) = &self.locals[variable_index];
         match state {
@@ -446,8 +466,17 @@ fn select_field<'a>(operand: &Value<'a>, name: &str) -> Result<Option<Value<'a>>
     }
 }
 
-fn is_literal(expr: &Expr) -> bool {
-    matches!(expr.node, Node::Literal(_))
+fn dispatch_of(call: &Call, is_constant: bool) -> Dispatch {
+    let searches_constant_list = call.function == "@in"
+        && matches!(&call.arguments[..], [_, Expr { is_constant: true, node: Node::List(_), .. }]);
+
+    if is_constant || searches_constant_list {
+        Dispatch::Precomputed
+    } else if call.resolved.overloads.len() > 1 {
+        Dispatch::Dynamic
+    } else {
+        Dispatch::Static
+    }
 }
 
 fn literal_value(literal: &Literal) -> Value<'_> {

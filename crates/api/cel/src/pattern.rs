@@ -9,6 +9,7 @@ use regex_automata::nfa::thompson::{self, NFA, pikevm::PikeVM};
 use regex_syntax::ast::parse::ParserBuilder;
 use regex_syntax::ast::{self, Ast, ClassSetItem, ErrorKind, Flag, Flags};
 use regex_syntax::hir::translate::TranslatorBuilder;
+use regex_syntax::hir::{Hir, HirKind, Look};
 
 use self::alphabet::Alphabet;
 
@@ -50,7 +51,7 @@ pub struct Pattern {
     engine: PikeVM,
     /// The characters that `engine` reads, unless it reads the text itself.
     alphabet: Option<Alphabet>,
-    /// The size for matching costs: the larger of its length and its number of states.
+    /// The size for matching costs: the larger of its length and the number of states that can be active at once.
     pub weight: u64,
 }
 
@@ -95,7 +96,8 @@ impl Pattern {
         };
         effort += automaton.memory_usage() as u64 / BYTES_PER_EFFORT;
 
-        let weight = (source.chars().count() as u64).max(automaton.states().len() as u64);
+        let weight =
+            (source.chars().count() as u64).max(matching_weight(&hir, automaton.states().len() as u64));
         let engine = PikeVM::new_from_nfa(automaton).map_err(|error| PatternError::Engine(error.to_string()));
         (engine.map(|engine| Pattern { engine, alphabet, weight }), effort)
     }
@@ -126,6 +128,44 @@ impl Pattern {
         match &self.alphabet {
             Some(alphabet) if !text.is_ascii() => alphabet.encode(text).into(),
             _ => text.into(),
+        }
+    }
+}
+
+/// `^[a-z]{1,253}$` has hundreds of states, but each character meets only a few. The others are just allocated, with a slot
+/// for each group.
+fn matching_weight(hir: &Hir, states: u64) -> u64 {
+    if !hir.properties().look_set_prefix().contains(Look::Start) {
+        return states;
+    }
+
+    let groups = 1 + hir.properties().explicit_captures_len() as u64;
+    active_states(hir, &mut true).saturating_add(states * groups / 64).min(states)
+}
+
+/// About the most states of `hir` that are active at once. `has_one_start` says whether only one position of the text can
+/// reach it, and is updated for what follows.
+fn active_states(hir: &Hir, has_one_start: &mut bool) -> u64 {
+    match hir.kind() {
+        HirKind::Empty | HirKind::Look(_) | HirKind::Class(_) => 1,
+        HirKind::Literal(literal) => literal.0.len() as u64,
+        HirKind::Capture(group) => active_states(&group.sub, has_one_start).saturating_add(2),
+        HirKind::Concat(parts) => {
+            parts.iter().map(|part| active_states(part, has_one_start)).fold(0, u64::saturating_add)
+        }
+        HirKind::Alternation(parts) => {
+            let before = std::mem::take(has_one_start);
+            parts.iter().map(|part| active_states(part, &mut { before })).fold(1, u64::saturating_add)
+        }
+        HirKind::Repetition(repetition) => {
+            let count = repetition.max.unwrap_or(repetition.min).max(1);
+            let has_fixed_width = matches!(repetition.sub.kind(), HirKind::Class(_) | HirKind::Literal(_));
+            *has_one_start &= has_fixed_width || repetition.max == Some(1);
+
+            let copies = if *has_one_start { 1 } else { u64::from(count) };
+            let each = active_states(&repetition.sub, has_one_start).saturating_add(1);
+            *has_one_start &= repetition.max == Some(repetition.min);
+            each.saturating_mul(copies)
         }
     }
 }
@@ -317,6 +357,13 @@ mod tests {
     fn weight_follows_the_automaton() {
         assert_eq!(Pattern::new("^[a-z]+$").expect("is well formed").weight, 8);
         assert!(Pattern::new("(a{100}){30}").expect("is well formed").weight > 500);
+
+        for source in ["^[a-z0-9]{1,253}$", "^[a-z]([-a-z]{0,61}[a-z])?$"] {
+            assert_eq!(Pattern::new(source).expect(source).weight, source.len() as u64);
+        }
+        for source in ["a{600}", "^a*a{600}", "^(a?){600}", "(?m)^[^b]{600}", "^(a|a{600})*", "^b|a{600}"] {
+            assert!(Pattern::new(source).expect(source).weight > 500, "{source}");
+        }
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The IP address and CIDR libraries. Parsing is strict: no leading zeros, zones or IPv4-mapped addresses.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
 
@@ -83,16 +83,32 @@ fn parse_ip(source: &str) -> Result<IpAddr, EvalError> {
             Err(EvalError::failed(format!("IPv4-mapped IPv6 address {source:?} is not allowed")))
         }
         Ok(ip) => Ok(ip),
+        Err(_) if has_zone(source) => {
+            Err(EvalError::failed(format!("IP address {source:?} with zone value is not allowed")))
+        }
         Err(_) => {
             Err(EvalError::failed(format!("IP Address {source:?} parse error during conversion from string")))
         }
     }
 }
 
+fn has_zone(source: &str) -> bool {
+    source
+        .split_once('%')
+        .is_some_and(|(address, zone)| !zone.is_empty() && address.parse::<Ipv6Addr>().is_ok())
+}
+
 fn parse_cidr(source: &str) -> Result<IpNet, EvalError> {
-    let parse_error = || EvalError::failed("network address parse error during conversion from string");
+    const FAILED: &str = "network address parse error during conversion from string";
+
+    let parse_error = || EvalError::failed(format!("{FAILED}: {source:?}"));
     let (address, prefix) = source.split_once('/').ok_or_else(parse_error)?;
-    let address = parse_ip(address)?;
+    let address: IpAddr = address.parse().map_err(|_| parse_error())?;
+    if address.to_canonical() != address {
+        return Err(EvalError::failed(format!(
+            "{FAILED}: IPv4-mapped IPv6 address {source:?} is not allowed"
+        )));
+    }
 
     let has_leading_zero = prefix != "0" && prefix.starts_with('0');
     if has_leading_zero || !prefix.bytes().all(|byte| byte.is_ascii_digit()) {

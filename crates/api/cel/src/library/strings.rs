@@ -2,7 +2,7 @@
 
 use super::strfmt::quote;
 use super::{Declaration, Outcome, expect_int, expect_limit, expect_str};
-use crate::cost::Charge::{Contains, Join, Parse, Quote, Replace, Split, Text as Walked};
+use crate::cost::Charge::{Affix, Contains, Join, Parse, Quote, Replace, Search, Split, Text as Walked};
 use crate::meter::Meter;
 use crate::value::{EvalError, Value};
 
@@ -10,17 +10,17 @@ pub(super) const DECLARATIONS: &[Declaration] = &[
     ("contains", "string.(string) -> bool", Contains, |_, args| {
         Ok(Value::Bool(expect_str(&args[0])?.contains(expect_str(&args[1])?)))
     }),
-    ("startsWith", "string.(string) -> bool", Walked(1), |_, args| {
+    ("startsWith", "string.(string) -> bool", Affix, |_, args| {
         Ok(Value::Bool(expect_str(&args[0])?.starts_with(expect_str(&args[1])?)))
     }),
-    ("endsWith", "string.(string) -> bool", Walked(1), |_, args| {
+    ("endsWith", "string.(string) -> bool", Affix, |_, args| {
         Ok(Value::Bool(expect_str(&args[0])?.ends_with(expect_str(&args[1])?)))
     }),
     ("charAt", "string.(int) -> string", Parse, char_at),
-    ("indexOf", "string.(string) -> int", Walked(0), index_of),
-    ("indexOf", "string.(string, int) -> int", Walked(0), index_of),
-    ("lastIndexOf", "string.(string) -> int", Walked(0), last_index_of),
-    ("lastIndexOf", "string.(string, int) -> int", Walked(0), last_index_of),
+    ("indexOf", "string.(string) -> int", Search, index_of),
+    ("indexOf", "string.(string, int) -> int", Search, index_of),
+    ("lastIndexOf", "string.(string) -> int", Search, last_index_of),
+    ("lastIndexOf", "string.(string, int) -> int", Search, last_index_of),
     ("lowerAscii", "string.() -> string", Walked(0), |_, args| {
         Ok(Value::text(expect_str(&args[0])?.to_ascii_lowercase()))
     }),
@@ -74,18 +74,25 @@ fn index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         return Ok(Value::Int(from));
     }
 
-    let start = byte_offset(text, checked_position(from, text.chars().count())?);
+    let start = byte_offset(text, checked_position(from, usize::MAX)?);
     Ok(character_position(text[start..].find(wanted).map(|byte| byte + start), text))
 }
 
 fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let text = expect_str(&args[0])?;
     let wanted = expect_str(&args[1])?;
-    let length = text.chars().count();
-    let until = match args.get(2) {
-        Some(last) => checked_position(expect_int(last)?, length)?,
-        None => length,
+    let Some(offset) = args.get(2).map(expect_int).transpose()? else {
+        return Ok(character_position(text.rfind(wanted), text));
     };
+    if wanted.is_empty() {
+        return Ok(Value::Int(offset));
+    }
+
+    // cel-go finds nothing from beyond the last character.
+    let until = checked_position(offset, usize::MAX)?;
+    if until >= text.chars().count() {
+        return Ok(Value::Int(-1));
+    }
 
     // A match must begin at or before `until`.
     let end = byte_offset(text, until.saturating_add(wanted.chars().count()));

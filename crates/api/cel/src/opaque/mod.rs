@@ -50,8 +50,9 @@ impl Opaque<'_> {
     /// Its size in cost formulas.
     pub fn size(&self) -> u64 {
         match self {
-            Opaque::Ip(IpAddr::V4(_)) | Opaque::Cidr(IpNet::V4(_)) => 4,
-            Opaque::Ip(_) | Opaque::Cidr(_) => 16,
+            Opaque::Ip(IpAddr::V4(_)) => 4,
+            Opaque::Ip(_) => 16,
+            Opaque::Cidr(cidr) => cidr.prefix_len().div_ceil(8).into(),
             _ => 1,
         }
     }

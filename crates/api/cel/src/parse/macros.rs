@@ -78,11 +78,11 @@ fn variable_name(expr: &Expr, prefix: &str) -> Result<String, Issue> {
 }
 
 fn expand_has(argument: Expr, call_offset: u32) -> Parsed {
-    let Expr { offset, depth, node, class } = argument;
+    let Expr { offset, depth, node, class, is_constant } = argument;
     match node {
         Node::Select(mut select) if !select.test_only => {
             select.test_only = true;
-            Ok(Expr { offset: call_offset, depth, node: Node::Select(select), class })
+            Ok(Expr { offset: call_offset, depth, node: Node::Select(select), class, is_constant })
         }
         _ => Err(Issue { offset, message: "invalid argument to has() macro".to_owned() }),
     }

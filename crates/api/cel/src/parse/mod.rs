@@ -78,7 +78,7 @@ fn new_node(offset: u32, node: Node, child_depth: u32) -> Parsed {
         let message = format!("expression recursion limit exceeded: {MAX_DEPTH}");
         return Err(Issue { offset, message });
     }
-    Ok(Expr { offset, depth, node, class: CostClass::Other })
+    Ok(Expr { offset, depth, node, class: CostClass::Other, is_constant: false })
 }
 
 fn new_call(offset: u32, function: &str, target: Option<Expr>, arguments: Vec<Expr>) -> Parsed {

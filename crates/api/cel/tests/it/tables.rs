@@ -95,6 +95,10 @@ fn hostile_rules_end_early() {
          cel.bind(c, b + b + b + b + b + b + b + b, cel.bind(d, c + c + c + c + c + c + c + c, \
          d + d + d + d + d + d + d + d)))).size() > 0",
         "self.list.all(a, self.list.all(b, self == self))",
+        // These are almost free upstream.
+        "self.list.all(a, self.list.filter(b, false) == [])",
+        "self.list.all(a, self.list.all(b, self.list[0] in self.list))",
+        "self.list.map(a, self.text + self.text).size() > 0",
     ];
     for rule in rules {
         let program = environment.compile(rule).unwrap_or_else(|error| panic!("{rule}: {error}"));

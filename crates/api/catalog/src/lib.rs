@@ -33,7 +33,7 @@ mod storage;
 mod storage_options;
 mod warnings;
 
-pub use apiextensions::has_valid_ca_bundle;
+pub use apiextensions::{has_valid_ca_bundle, structural_violations};
 pub use catalog::{Catalog, catalog};
 pub use core::pod::pod_resources::default_pod_level_resources;
 pub use core::service::resolve_ip_families;

@@ -9,6 +9,7 @@ mod structural;
 mod version;
 
 pub use conversion::has_valid_ca_bundle;
+pub use structural::structural_violations;
 
 use std::sync::Arc;
 
@@ -32,6 +33,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
         rules: Rules {
             default,
+            conversion_error: schema::decoding_error,
             validate_create: crd::validate_create,
             validate_update: crd::validate_update,
             validate_status_update: crd::validate_status_update,

@@ -147,6 +147,22 @@ fn unsupported_keyword_below(schema: &At, fields: &[&str]) -> Option<String> {
     found
 }
 
+/// The error of Go's decoder for `JSONSchemaPropsOrBool`, a type that OpenAPI publishes as free-form.
+pub(super) fn decoding_error(crd: &Value) -> Option<String> {
+    let versions = crd["spec"]["versions"].as_array()?;
+    let is_malformed =
+        |version: &Value| has_malformed_additional(&At::root(&version["schema"]["openAPIV3Schema"]));
+    versions.iter().any(is_malformed).then(|| "boolean or JSON schema expected".to_owned())
+}
+
+fn has_malformed_additional(schema: &At) -> bool {
+    let mut found = ["additionalProperties", "additionalItems"].iter().any(|field| {
+        schema.get(field).value().is_some_and(|value| !value.is_boolean() && !value.is_object())
+    });
+    visit_children(schema, &mut |child, _| found = found || has_malformed_additional(child));
+    found
+}
+
 /// Whether a schema or one below it has a default.
 pub(super) fn has_default(schema: &At) -> bool {
     let mut found = schema.get("default").is_set();
@@ -435,6 +451,22 @@ fn validate_cel_rule_fields(schema: &At, errors: &mut Errors) {
             schema.value().is_some_and(|schema| cel::field_path::resolve(schema, path.text()).is_some());
         if !resolves && unsupported_keyword(schema).is_none() {
             path.invalid(errors, "must be a valid path");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn additional_properties_decode_only_as_a_boolean_or_a_schema() {
+        for (value, decodes) in
+            [(json!(false), true), (json!({}), true), (json!("x"), false), (json!([]), false)]
+        {
+            let schema = json!({"properties": {"list": {"items": {"additionalProperties": value}}}});
+            let crd = json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": schema}}]}});
+            assert_eq!(decoding_error(&crd).is_none(), decodes, "{value}");
         }
     }
 }

@@ -18,6 +18,25 @@ enum Level {
 /// The logical junctors that take a list of schemas.
 const JUNCTORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 
+/// Why a stored CRD is not structural, for its `NonStructuralSchema` condition. Follows upstream's `calculateCondition`.
+pub fn structural_violations(crd: &Value) -> Errors {
+    let mut errors = Errors::new();
+    let spec = At::named("spec", &crd["spec"]);
+    let preserves = spec.get("preserveUnknownFields");
+    if preserves.flag() {
+        preserves.invalid(&mut errors, "must be false");
+    }
+
+    for version in spec.get("versions").items() {
+        let validation = version.get("schema");
+        let schema = validation.get("openAPIV3Schema");
+        if schema.is_set() {
+            validate(&schema, &mut errors);
+        }
+    }
+    errors
+}
+
 /// Follows upstream's `ValidateStructural`.
 pub fn validate(schema: &At, errors: &mut Errors) {
     let mut violations = Errors::new();

@@ -52,6 +52,8 @@ pub(crate) fn install(resource: &mut Resource) {
         "Pod" => &POD,
         "PodTemplate" => &const { WarningRules::about(workloads::pod_template) },
         "ReplicationController" => &const { WarningRules::about(workloads::replication_controller) },
+        "ResourceQuota" => &const { WarningRules::about(cluster::quota) },
+        "ResourceSlice" => &const { WarningRules::about(cluster::resource_slice) },
         "RuntimeClass" => &const { WarningRules::about(cluster::runtime_class) },
         "Secret" => &const { WarningRules::about(tls::secret) },
         "Service" => &SERVICE,
@@ -60,4 +62,38 @@ pub(crate) fn install(resource: &mut Resource) {
         "StorageClass" => &const { WarningRules::about(storage::class) },
         _ => return,
     };
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{cluster, storage};
+
+    #[test]
+    fn a_new_quota_with_more_requests_than_limits_gets_a_warning() {
+        let quota = json!({"spec": {"hard": {"cpu": "2", "limits.cpu": "1", "requests.memory": "1Gi", "limits.memory": "1Gi"}}});
+        assert_eq!(
+            cluster::quota(&quota, None),
+            ["ResourceQuota cpu (2) should be less than limits.cpu (1)"]
+        );
+        assert!(cluster::quota(&quota, Some(&quota)).is_empty());
+    }
+
+    #[test]
+    fn a_driver_in_capitals_gets_a_warning() {
+        for (driver, count) in [("GPU.example.com", 1), ("gpu.example.com", 0)] {
+            assert_eq!(cluster::resource_slice(&json!({"spec": {"driver": driver}}), None).len(), count);
+        }
+    }
+
+    #[test]
+    fn new_token_requests_get_a_warning_unless_their_place_is_chosen() {
+        let mut driver = json!({"spec": {"tokenRequests": [{"audience": "vault"}]}});
+        assert_eq!(storage::driver(&driver, None).len(), 1);
+        assert!(storage::driver(&driver, Some(&driver)).is_empty());
+
+        driver["spec"]["serviceAccountTokenInSecrets"] = false.into();
+        assert!(storage::driver(&driver, None).is_empty());
+    }
 }

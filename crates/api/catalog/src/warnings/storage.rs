@@ -40,7 +40,7 @@ pub(super) fn warn_about_removed_source(volume: &At, warnings: &mut Warnings) {
 }
 
 /// Upstream rejects `serviceAccountTokenInSecrets` without `tokenRequests`. It is harmless, and earlier releases accepted it.
-pub(super) fn driver(driver: &Value, _: Option<&Value>) -> Vec<String> {
+pub(super) fn driver(driver: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(driver, |root, warnings| {
         let spec = root.get("spec");
         let in_secrets = spec.get("serviceAccountTokenInSecrets");
@@ -48,6 +48,15 @@ pub(super) fn driver(driver: &Value, _: Option<&Value>) -> Vec<String> {
             warnings.add_at(
                 &in_secrets,
                 "has no effect without tokenRequests; other Kubernetes servers refuse it",
+            );
+        }
+
+        let requests = spec.get("tokenRequests");
+        let changed = old.is_none_or(|old| old["spec"].get("tokenRequests") != requests.value());
+        if changed && !requests.is_empty() && !in_secrets.is_set() {
+            warnings.add(
+                "spec.serviceAccountTokenInSecrets is unset; if supported by this CSI driver, set to true to \
+                 prevent possible logging of tokens in volume attributes",
             );
         }
     })

@@ -137,7 +137,7 @@ fn validate_service_and_tls(spec: &At, errors: &mut Errors) {
 }
 
 fn base64_length(text: &str) -> usize {
-    text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count().min(2)
+    text.trim_end_matches('=').len() * 3 / 4
 }
 
 fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {

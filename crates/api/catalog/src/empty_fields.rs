@@ -53,7 +53,6 @@ fn is_validated(kind: &str, path: &[&str]) -> bool {
         | ("ConfigMap", ["binaryData"])
         | ("PersistentVolumeClaim", ["spec", "resources", "requests"])
         | ("Secret", ["data"])
-        | ("StorageClass", ["parameters"])
         | (_, [.., "ephemeralContainers", _, "ports" | "resizePolicy" | "restartPolicyRules"])
         | (_, [.., "ephemeralContainers", _, "resources", _])
         | (_, [.., "spec", "resources", "claims"])

@@ -402,7 +402,7 @@ fn validate_runtime_class(class: &Value, errors: &mut Errors) {
     let overhead = root.get("overhead");
     let scheduling = root.get("scheduling");
 
-    handler.all_invalid(errors, names::is_dns1123_label(handler.text()));
+    check::required_name(&handler, names::is_dns1123_label, errors);
     crate::core::pod::validate::overhead(
         &root.child_with_value("overhead", overhead.get("podFixed").value()),
         errors,

@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use api_machinery::field::Errors;
+use api_machinery::names;
 use api_machinery::resource::{Resource, Rules};
 use api_machinery::schema::Arena;
 use api_machinery::value_ext::ValueExt;
@@ -21,7 +22,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     vec![Resource {
         subresources: with_status(),
         rules: Rules {
-            validate,
+            validate_create,
             validate_update,
             validate_status_update,
             allow_unconditional_update: false,
@@ -32,20 +33,31 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-fn validate(migration: &Value, errors: &mut Errors) {
-    let resource = At::named("spec.resource.resource", &migration["spec"]["resource"]["resource"]);
+/// Only for new objects: the spec is immutable, and earlier releases accepted any names.
+fn validate_create(migration: &Value, errors: &mut Errors) {
+    let target = At::named("spec.resource", &migration["spec"]["resource"]);
+    let resource = target.get("resource");
+    let group = target.get("group");
     if resource.is_empty() {
-        resource.required(errors, "resource is required");
+        resource.required(errors, "resource is required to be set");
+    }
+
+    for (name, messages) in [
+        (resource, names::is_dns1035_label(resource.text())),
+        (group, names::is_dns1123_subdomain(group.text())),
+    ] {
+        if !name.is_empty() && !messages.is_empty() {
+            name.invalid(errors, messages.join(","));
+        }
     }
 }
 
 fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
-    for field in ["group", "resource"] {
-        let current = new["spec"]["resource"][field].str_or_empty();
-        if current != old["spec"]["resource"][field].str_or_empty() {
-            // Upstream's path leaves the parent out.
-            At::root(new).get(field).invalid_as(errors, current, check::IMMUTABLE);
-        }
+    let changed = |field: &str| {
+        new["spec"]["resource"][field].str_or_empty() != old["spec"]["resource"][field].str_or_empty()
+    };
+    if changed("group") || changed("resource") {
+        At::root(new).get("spec").invalid(errors, check::IMMUTABLE);
     }
 }
 
@@ -57,24 +69,14 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
     let version = status.get("resourceVersion");
     let conditions = status.get("conditions");
 
-    if !version.is_empty() {
-        match version.text().parse::<i64>() {
-            Ok(number) if number < 0 => version.invalid_as(errors, number, check::NEGATIVE),
-            Ok(_) => {}
-            Err(_) => {
-                let text = version.text();
-                let detail = format!(
-                    "failed to parse resource version {text:?}: strconv.ParseInt: parsing {text:?}: invalid syntax"
-                );
-                version.invalid(errors, detail);
-            }
-        }
+    if !version.is_empty() && !version.text().parse::<i64>().is_ok_and(|number| number >= 0) {
+        version.invalid(errors, format!("resource version is not well formed: {}", version.text()));
     }
 
     check::conditions(&conditions, usize::MAX, errors);
     let old_version = old_status.get("resourceVersion");
     if !old_version.is_empty() && old_version.text() != version.text() {
-        version.invalid_text(errors, "resourceVersion cannot be updated");
+        version.invalid_text(errors, "field is immutable");
     }
     validate_condition_changes(&conditions, new, old, errors);
 }

@@ -22,8 +22,10 @@ pub(super) fn autoscaler(autoscaler: &Value, errors: &mut Errors) {
         min_replicas.invalid(errors, "must be greater than or equal to 0");
     }
     let highest = max_replicas.int().unwrap_or(0);
-    if highest < 1 {
-        max_replicas.invalid_as(errors, highest, "must be greater than 0");
+    if highest == 0 {
+        max_replicas.required(errors, "must be set and greater than 0");
+    } else if highest < 0 {
+        max_replicas.invalid(errors, "must be greater than or equal to 1");
     }
     if min_replicas.int().is_some_and(|n| n > highest) {
         max_replicas.invalid_as(errors, highest, "must be greater than or equal to `minReplicas`");

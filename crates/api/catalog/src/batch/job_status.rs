@@ -151,7 +151,7 @@ fn validate_times(status: &At, old_status: &At, new: &Value, old: &Value, errors
         && start.value() != old_status.get("startTime").value()
         && !suspended
     {
-        start.required(errors, "startTime cannot be removed for unsuspended job");
+        start.invalid(errors, "field is immutable for unsuspended job once set");
     }
 }
 

@@ -181,8 +181,9 @@ fn check_key_type(info: &SubjectPublicKeyInfo<'_>) -> Result<(), (String, &'stat
             let curve = curve.map(|curve| curve.to_id_string()).unwrap_or_default();
             match curve.as_str() {
                 P256 | P384 | P521 => Ok(()),
-                // Upstream's message omits P-521 too.
-                _ => Err((format!("curve {curve}"), "elliptic public keys must use curve P256 or P384")),
+                _ => {
+                    Err((format!("curve {curve}"), "elliptic public keys must use curve P256, P384, or P521"))
+                }
             }
         }
         _ => {

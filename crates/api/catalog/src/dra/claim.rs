@@ -130,20 +130,18 @@ fn validate_request(request: &At, errors: &mut Errors) {
 
     let exactly = request.get("exactly");
     let subrequests = request.get("firstAvailable");
-    validate_unique_items(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
-        validate_dns_label(&subrequest.get("name"), errors);
-        validate_device_request(subrequest, errors);
-    });
-    if exactly.is_set() {
-        validate_device_request(&exactly, errors);
-    }
-
     match (exactly.is_set(), !subrequests.is_empty()) {
         (false, false) => request.required(errors, ONE_OF),
         (true, true) => {
             request.invalid_as(errors, Value::Null, format!("{ONE_OF}, but multiple fields are set"))
         }
-        _ => {}
+        (true, false) => validate_device_request(&exactly, errors),
+        (false, true) => {
+            validate_unique_items(&subrequests, MAX_ALTERNATIVES, "name", errors, |subrequest, errors| {
+                validate_dns_label(&subrequest.get("name"), errors);
+                validate_device_request(subrequest, errors);
+            })
+        }
     }
 }
 
@@ -247,7 +245,7 @@ pub(super) fn validate_claim_status(new: &Value, old: &Value, errors: &mut Error
         if let Some(key) = device.value().map(device_key)
             && !seen.insert(key)
         {
-            device.get("deviceID").duplicate_as(errors, shown_key(key));
+            device.duplicate_as(errors, shown_key(key));
         }
     }
 

@@ -22,18 +22,18 @@ const MAX_POOL_BYTES: usize = 253;
 const MAX_DATA_BYTES: usize = 10 << 10;
 const MAX_BINDING_CONDITIONS: usize = 4;
 
-/// Validates the items of a list and its length. To bound the work, items beyond twice the limit are not validated.
+/// Validates the items of a list, unless it has too many. Follows upstream's `validateSlice`.
 pub(super) fn validate_items<'v>(
     list: &At<'_, 'v>,
     max: usize,
     errors: &mut Errors,
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
-    for item in list.items().take(2 * max) {
-        check(&item, errors);
-    }
     if list.len() > max {
-        list.too_many(errors, list.len(), max);
+        return list.too_many(errors, list.len(), max);
+    }
+    for item in list.items() {
+        check(&item, errors);
     }
 }
 
@@ -46,14 +46,15 @@ pub(super) fn validate_unique_items<'v>(
     check: impl Fn(&At<'_, 'v>, &mut Errors),
 ) {
     validate_items(list, max, errors, check);
-    if !field.is_empty() {
-        return check::unique_field(list, field, errors);
+    if list.len() > max {
+        return;
     }
 
     let mut seen = BTreeSet::new();
     for item in list.items() {
-        if !seen.insert(item.text()) {
-            item.duplicate_as(errors, item.text());
+        let key = if field.is_empty() { item.text() } else { item.get(field).text() };
+        if !seen.insert(key) {
+            item.duplicate_as(errors, key);
         }
     }
 }
@@ -105,16 +106,15 @@ pub(super) fn validate_dns_label(name: &At, errors: &mut Errors) {
 /// The name of an attribute or a capacity, `id` or `domain/id`; errors are about `at`.
 pub(super) fn validate_qualified_name(at: &At, name: &str, errors: &mut Errors) {
     match name.split('/').collect::<Vec<_>>()[..] {
-        [""] => at.required(errors, "name required"),
         [id] => validate_identifier(at, id, errors),
         [domain, id] => {
             if domain.is_empty() {
-                at.required(errors, "the domain must not be empty");
+                at.invalid_as(errors, "", "the domain must not be empty");
             } else {
                 validate_driver_name(&At::named(&at.path(), &Value::from(domain)), errors);
             }
             if id.is_empty() {
-                at.required(errors, "the name must not be empty");
+                at.invalid_as(errors, "", "the name must not be empty");
             } else {
                 validate_identifier(at, id, errors);
             }
@@ -126,8 +126,8 @@ pub(super) fn validate_qualified_name(at: &At, name: &str, errors: &mut Errors) 
 
 pub(super) fn validate_fully_qualified(at: &At, errors: &mut Errors) {
     validate_qualified_name(at, at.text(), errors);
-    if !at.is_empty() && !at.text().contains('/') {
-        at.invalid(errors, "must include a domain");
+    if !at.text().contains('/') {
+        at.invalid(errors, "a fully qualified name must be a domain and a name separated by a slash");
     }
 }
 

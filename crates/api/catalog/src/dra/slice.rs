@@ -25,7 +25,6 @@ const MAX_CONDITIONS: usize = 8;
 const MAX_ATTRIBUTE_BYTES: usize = 64;
 /// A domain, a slash and an identifier.
 const MAX_QUALIFIED_NAME_BYTES: usize = 63 + 1 + 32;
-const MAX_COUNTER_NAME_BYTES: usize = 63;
 const NOT_TRUE: &str = "must be either unset or set to true";
 const ONE_VALUE: &str = "exactly one value must be specified";
 const ONE_NODE_SELECTION: &str =
@@ -164,7 +163,7 @@ fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &
         device.invalid_as(errors, total, detail);
     }
     validate_entries(&attributes, MAX_QUALIFIED_NAME_BYTES, errors, &|name, value, errors| {
-        validate_qualified_name(value, name, errors);
+        validate_qualified_name(&attributes, name, errors);
         validate_attribute(value, errors);
     });
 
@@ -173,7 +172,7 @@ fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &
     let shared = device.get("allowMultipleAllocations");
     if changed(&capacity, "capacity") || changed(&shared, "allowMultipleAllocations") {
         validate_entries(&capacity, MAX_QUALIFIED_NAME_BYTES, errors, &|name, entry, errors| {
-            validate_qualified_name(entry, name, errors);
+            validate_qualified_name(&capacity, name, errors);
             if shared.flag() {
                 capacity::validate_policy(entry, errors);
             } else if entry.get("requestPolicy").is_set() {
@@ -189,7 +188,10 @@ fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &
 
     let consumptions = device.get("consumesCounters");
     validate_unique_items(&consumptions, MAX_CONSUMPTIONS, "counterSet", errors, |set, errors| {
-        set.get("counterSet").must_be_set(errors);
+        // An earlier release may have stored a name that no counter set can have.
+        if changed(&consumptions, "consumesCounters") {
+            check::required_name(&set.get("counterSet"), names::is_dns1123_label, errors);
+        }
         validate_counters(set, errors);
     });
     validate_device_node_selection(device, per_device, errors);
@@ -229,7 +231,7 @@ fn validate_attribute(attribute: &At, errors: &mut Errors) {
     }
 
     match attribute.len_of_map() {
-        0 => attribute.required(errors, ONE_VALUE),
+        0 => attribute.invalid_as(errors, "", ONE_VALUE),
         1 => {}
         _ => attribute.invalid(errors, ONE_VALUE),
     }
@@ -272,14 +274,14 @@ fn validate_counters(set: &At, errors: &mut Errors) {
     let counters = set.get("counters");
     counters.must_be_set(errors);
     if counters.len_of_map() > MAX_COUNTERS {
-        counters.too_many(errors, counters.len_of_map(), MAX_COUNTERS);
+        return counters.too_many(errors, counters.len_of_map(), MAX_COUNTERS);
     }
 
-    validate_entries(&counters, MAX_COUNTER_NAME_BYTES, errors, &|name, counter, errors| {
+    for (name, _) in counters.entries() {
         for message in names::is_dns1123_label(name) {
-            counter.invalid_as(errors, name, message);
+            counters.invalid_as(errors, name, message);
         }
-    });
+    }
 }
 
 pub(super) fn validate_taint_rule(rule: &Value, errors: &mut Errors) {

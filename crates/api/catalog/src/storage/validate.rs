@@ -53,10 +53,13 @@ pub(super) fn class(class: &Value, errors: &mut Errors) {
 }
 
 pub(super) fn class_update(new: &Value, old: &Value, errors: &mut Errors) {
-    immutable_fields(new, old, &["parameters", "provisioner", "reclaimPolicy"], errors);
     let new = At::root(new);
     let old = At::root(old);
-    check::immutable(&new.get("volumeBindingMode"), &old.get("volumeBindingMode"), errors);
+    for field in ["parameters", "provisioner", "reclaimPolicy", "volumeBindingMode"] {
+        if !check::equal_ignoring_empty(new.get(field).value(), old.get(field).value()) {
+            new.get(field).invalid(errors, check::IMMUTABLE);
+        }
+    }
 }
 
 fn validate_provisioner(provisioner: &At, errors: &mut Errors) {

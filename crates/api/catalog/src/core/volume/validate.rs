@@ -371,7 +371,9 @@ fn validate_csi(source: &At, errors: &mut Errors) {
 }
 
 pub(crate) fn validate_driver_name(name: &At, errors: &mut Errors) {
-    name.must_be_set(errors);
+    if !name.must_be_set(errors) {
+        return;
+    }
     if name.text().len() > MAX_DRIVER_NAME_BYTES {
         name.too_long(errors, MAX_DRIVER_NAME_BYTES);
     }

@@ -43,8 +43,20 @@ fn the_oci_image_runs_a_cluster_that_survives_a_restart() {
 }
 
 #[test]
-fn a_cluster_of_the_previous_release_starts_whole() {
-    run_scenario("released");
+fn a_cluster_of_format_2_starts_whole() {
+    start_released_cluster("b6b25c32");
+}
+
+#[test]
+fn a_cluster_of_format_3_starts_whole() {
+    start_released_cluster("7dafe7fc");
+}
+
+fn start_released_cluster(commit: &str) {
+    let laptop = Cluster::machine(&format!("laptop-{commit}"), Form::Server);
+    let fixture = format!("crates/testing/e2e/fixtures/local-cluster-{commit}.tar.gz");
+    laptop.inside(&format!("cp {fixture} {}/cluster.tar.gz", laptop.state().display()));
+    run_script(&laptop, &format!("{SCENARIOS}/released.sh"));
 }
 
 #[test]

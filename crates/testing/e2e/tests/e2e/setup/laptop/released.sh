@@ -1,12 +1,19 @@
 #!/usr/bin/env bash
-# A stopped cluster of version 0.2.0 starts with its images, containers, volumes, registry and ports. See fixtures/README.md.
+# A stopped cluster of a released version starts with its images, containers, volumes, registry and ports. See fixtures/README.md.
 # shellcheck source=crates/testing/e2e/tests/e2e/setup/laptop/lib.sh
 . "$(dirname "$0")/lib.sh"
 
 user mkdir .kube tools
 user cp "$(command -v busybox)" tools
-tar --extract --xattrs --xattrs-include='*' --file "$repository/crates/testing/e2e/fixtures/local-cluster-b6b25c32.tar.gz"
+tar --extract --xattrs --xattrs-include='*' --file "$state/cluster.tar.gz"
+format=$(grep -oP '"format": \K\d+' .local/share/skiff/clusters/old/cluster.json)
 cluster start --name old
+
+# Format 3 added the subnet, and settings for single nodes.
+if [ "$format" -ge 3 ]; then
+  says 10.99.0.3 kubectl get nodes -l tier=data -o wide
+  cluster exec node-1 -- test ! -e /tools
+fi
 
 # Only the image store has this pod's image. Its second layer replaces one file and removes another.
 eventually says imported fetch localhost:8080/origin

@@ -25,6 +25,8 @@ const MAX_EFFORT: u64 = 250_000;
 const TOO_LARGE_EFFORT: u64 = MAX_AUTOMATON as u64 / BYTES_PER_EFFORT;
 /// One unit of work, in bytes of an automaton or in case-folded characters.
 const BYTES_PER_EFFORT: u64 = 16;
+/// The states that every unanchored automaton has, to find the start of a match and to record it.
+const FIXED_STATES: u64 = 5;
 
 /// A pattern that does not compile, with Go's message.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -136,7 +138,7 @@ impl Pattern {
 /// for each group.
 fn matching_weight(hir: &Hir, states: u64) -> u64 {
     if !hir.properties().look_set_prefix().contains(Look::Start) {
-        return states;
+        return states.saturating_sub(FIXED_STATES);
     }
 
     let groups = 1 + hir.properties().explicit_captures_len() as u64;

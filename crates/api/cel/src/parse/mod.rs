@@ -260,7 +260,7 @@ impl Parser {
             } else if self.is_at("{")
                 && let Some(name) = expr.dotted_name()
             {
-                expr = self.message(name, expr.offset)?;
+                expr = self.message(name, offset)?;
             } else {
                 return Ok(expr);
             }

@@ -410,11 +410,7 @@ fn validate_runtime_class(class: &Value, errors: &mut Errors) {
     check::labels(&scheduling.get("nodeSelector"), errors);
 
     let tolerations = scheduling.get("tolerations");
-    // Upstream's path has the field twice.
-    crate::core::pod::scheduling::validate_tolerations(
-        &tolerations.child_with_value("tolerations", tolerations.value()),
-        errors,
-    );
+    crate::core::pod::scheduling::validate_tolerations(&tolerations, errors);
 
     let mut seen = std::collections::BTreeSet::new();
     for toleration in tolerations.items() {

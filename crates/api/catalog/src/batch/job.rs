@@ -238,12 +238,16 @@ pub(crate) fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
         spec.get("completions").invalid(errors, "can only be modified in tandem with spec.parallelism");
     }
 
-    let suspended = old.value().is_some_and(is_suspended_without_pods);
     let template = spec.get("template");
     let old_template = old_spec.get("template");
-    let immutable_part =
-        |template: &At| template.value().map(|value| without_mutable_fields(value, suspended));
-    if !check::equivalent(immutable_part(&template).as_ref(), immutable_part(&old_template).as_ref()) {
+    if old.value().is_some_and(is_suspended_without_pods) {
+        // As in upstream's `validatePodResourceUpdatesOnly`, the template's metadata may change too.
+        let pod = template.get("spec").value().map(without_mutable_fields);
+        let old_pod = old_template.get("spec").value().map(without_mutable_fields);
+        if !check::equivalent(pod.as_ref(), old_pod.as_ref()) {
+            template.get("spec").invalid(errors, check::IMMUTABLE);
+        }
+    } else if !check::equivalent(template.value(), old_template.value()) {
         template.invalid(errors, check::IMMUTABLE);
     }
 }
@@ -256,33 +260,22 @@ fn is_suspended_without_pods(job: &Value) -> bool {
 }
 
 /// The scheduling directives and container resources of a Job may change while it is suspended without pods.
-fn without_mutable_fields(template: &Value, suspended: bool) -> Value {
-    let mut template = template.clone();
-    if !suspended {
-        return template;
+fn without_mutable_fields(pod_spec: &Value) -> Value {
+    let mut spec = pod_spec.clone();
+    if let Some(affinity) = at_mut(&mut spec, &["affinity"]) {
+        remove(affinity, "nodeAffinity");
+    }
+    for field in ["nodeSelector", "tolerations", "schedulingGates"] {
+        remove(&mut spec, field);
+    }
+    if spec["affinity"].as_object().is_some_and(|affinity| affinity.is_empty()) {
+        remove(&mut spec, "affinity");
     }
 
-    if let Some(metadata) = at_mut(&mut template, &["metadata"]) {
-        remove(metadata, "labels");
-        remove(metadata, "annotations");
-    }
-
-    if let Some(spec) = template.get_mut("spec") {
-        if let Some(affinity) = at_mut(spec, &["affinity"]) {
-            remove(affinity, "nodeAffinity");
-        }
-        for field in ["nodeSelector", "tolerations", "schedulingGates"] {
-            remove(spec, field);
-        }
-        if spec["affinity"].as_object().is_some_and(|affinity| affinity.is_empty()) {
-            remove(spec, "affinity");
-        }
-
-        for list in ["containers", "initContainers"] {
-            for container in each_mut(spec, list) {
-                set(container, "resources", Value::Null);
-            }
+    for list in ["containers", "initContainers"] {
+        for container in each_mut(&mut spec, list) {
+            set(container, "resources", Value::Null);
         }
     }
-    template
+    spec
 }

@@ -56,8 +56,10 @@ fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mu
         }
     });
 
+    // Upstream looks at no value of a list that is too long, not even for the default.
+    let examined = if values.len() > MAX_VALUES { 0 } else { MAX_VALUES };
     let mut seen = BTreeSet::new();
-    for value in values.items() {
+    for value in values.items().take(examined) {
         let nanos = parse(&value).map_or(0, Quantity::nanos);
         if !seen.insert(nanos) {
             let is_whole = nanos % NANOS_PER_UNIT == 0;
@@ -66,7 +68,7 @@ fn validate_valid_values(values: &At, default: &At, total: Quantity, errors: &mu
         }
     }
 
-    if !values.items().any(|value| parse(&value) == parse(default)) {
+    if !values.items().take(examined).any(|value| parse(&value) == parse(default)) {
         values.invalid_as(
             errors,
             canonical_text(default),

@@ -94,7 +94,7 @@ fn claim_resource(group_version: &GroupVersion) -> Resource {
                 drop_disabled_claim_fields(new.get_mut("spec"));
             },
             prepare_status: claim::prepare_status,
-            validate: claim::validate_claim_spec,
+            validate_create: claim::validate_claim_spec,
             validate_update: claim::validate_immutable_spec,
             validate_status_update: claim::validate_claim_status,
             ..Rules::default()
@@ -109,7 +109,7 @@ fn template_resource(group_version: &GroupVersion) -> Resource {
             default: |template| claim_defaults(template.pointer_mut("/spec/spec")),
             prepare_create: |template| drop_disabled_claim_fields(template.pointer_mut("/spec/spec")),
             prepare_update: |new, _| drop_disabled_claim_fields(new.pointer_mut("/spec/spec")),
-            validate: claim::validate_template_spec,
+            validate_create: claim::validate_template_spec,
             validate_update: claim::validate_immutable_spec,
             ..Rules::default()
         },

@@ -207,7 +207,6 @@ fn attachment_resource(group_version: &GroupVersion) -> Resource {
         ]),
         rules: Rules {
             validate: validate::attachment,
-            validate_create: validate::new_attachment,
             validate_update: validate::attachment_update,
             validate_status_update: validate::attachment_status,
             prepare_status: keep_spec_and_metadata,

@@ -242,7 +242,7 @@ pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
 
     let root = At::root(attachment);
     let spec = root.get("spec");
-    spec.get("attacher").must_be_set(errors);
+    validate_driver_name(&spec.get("attacher"), errors);
 
     let source = spec.get("source");
     let inline = source.get("inlineVolumeSpec");
@@ -256,6 +256,7 @@ pub(super) fn attachment(attachment: &Value, errors: &mut Errors) {
         (false, true) => {}
         (true, false) => validate_inline_volume(&inline, errors),
     }
+    check::name_if_set(&volume_name, names::is_dns1123_subdomain, errors);
 
     let node = spec.get("nodeName");
     node.all_invalid(errors, names::is_dns1123_subdomain(node.text()));
@@ -283,15 +284,6 @@ pub(super) fn attachment_status(new: &Value, _: &Value, errors: &mut Errors) {
             code.invalid(errors, names::inclusive_range(0, i64::from(i32::MAX)));
         }
     }
-}
-
-/// The checks that `v1` added to those of the beta versions.
-pub(super) fn new_attachment(attachment: &Value, errors: &mut Errors) {
-    let root = At::root(attachment);
-    let spec = root.get("spec");
-    validate_driver_name(&spec.get("attacher"), errors);
-    let source = spec.get("source");
-    check::name_if_set(&source.get("persistentVolumeName"), names::is_dns1123_subdomain, errors);
 }
 
 pub(super) fn attachment_update(new: &Value, old: &Value, errors: &mut Errors) {

@@ -161,8 +161,7 @@ fn validate_restart_policy(container: &At, errors: &mut Errors) {
     }
 
     if rules.len() > MAX_RULES {
-        // Upstream uses `TooLong` for both lists, so its message speaks of bytes.
-        rules.too_long(errors, MAX_RULES);
+        rules.too_many(errors, rules.len(), MAX_RULES);
     }
     for rule in rules.items() {
         check::supported(&rule.get("action"), &["Restart", "RestartAllContainers"], errors);
@@ -174,7 +173,7 @@ fn validate_restart_policy(container: &At, errors: &mut Errors) {
         check::supported(&codes.get("operator"), &["In", "NotIn"], errors);
         let values = codes.get("values");
         if values.len() > MAX_CODES {
-            values.too_long(errors, MAX_CODES);
+            values.too_many(errors, values.len(), MAX_CODES);
         }
     }
 }

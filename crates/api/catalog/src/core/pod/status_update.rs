@@ -177,11 +177,7 @@ fn validate_claim_statuses(statuses: &At, claims: &At, errors: &mut Errors) {
         if !seen.insert(name.text()) {
             name.duplicate_as(errors, name.text());
         }
-        check::name_if_set(
-            &status.child_with_value("name", status.get("resourceClaimName").value()),
-            SUBDOMAIN,
-            errors,
-        );
+        check::name_if_set(&status.get("resourceClaimName"), SUBDOMAIN, errors);
     }
 }
 

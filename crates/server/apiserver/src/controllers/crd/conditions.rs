@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::field::go_quote;
+use api_machinery::field::{aggregate, go_quote};
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
@@ -14,8 +14,13 @@ use small_code::CollectBTree;
 /// The finalizer that holds a CRD while its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 /// The conditions that this controller maintains.
-const OWN_CONDITIONS: [&str; 4] =
-    ["NamesAccepted", "Established", "KubernetesAPIApprovalPolicyConformant", "Terminating"];
+const OWN_CONDITIONS: [&str; 5] = [
+    "NamesAccepted",
+    "Established",
+    "KubernetesAPIApprovalPolicyConformant",
+    "NonStructuralSchema",
+    "Terminating",
+];
 const APPROVAL: &str = "api-approved.kubernetes.io";
 
 /// The relevant parts of a CRD, kept small because there may be many.
@@ -28,6 +33,8 @@ pub struct CrdSummary {
     pub conditions: Value,
     /// The `api-approved.kubernetes.io` annotation; `None` if the group needs no approval.
     pub approval: Option<String>,
+    /// Why its schema is not structural. Only a CRD that upstream created as `v1beta1` can have such a schema.
+    pub violations: Option<String>,
     pub is_deleting: bool,
     /// Whether its custom resources are due for deletion. That waits for `Terminating`, which keeps new ones out.
     pub needs_cleanup: bool,
@@ -50,12 +57,14 @@ impl CrdSummary {
         let status = &crd["status"];
         let group = spec.str_field("group").to_owned();
         let annotation = crd["metadata"]["annotations"].str_field(APPROVAL);
+        let violations = api_catalog::structural_violations(crd).into_vec();
 
         CrdSummary {
             approval: is_protected_group(&group).then(|| annotation.to_owned()),
             requested_names: spec["names"].clone(),
             accepted_names: status["acceptedNames"].clone(),
             conditions: status["conditions"].clone(),
+            violations: (!violations.is_empty()).then(|| aggregate(&violations)),
             is_deleting: meta::is_deleting(crd),
             needs_cleanup: meta::is_deleting(crd)
                 && crate::crd::is_condition_true(crd, "Terminating")
@@ -114,6 +123,10 @@ pub fn desired_status<'a>(
     if let Some(approval) = &summary.approval {
         let Approval { is_approved, reason, message } = evaluate_approval(approval);
         conditions.set("KubernetesAPIApprovalPolicyConformant", is_approved, reason, &message);
+    }
+    match &summary.violations {
+        Some(violations) => conditions.set("NonStructuralSchema", true, "Violations", violations),
+        None => conditions.all.retain(|condition| condition["type"] != "NonStructuralSchema"),
     }
     if summary.is_deleting {
         let message = "CustomResource deletion is in progress";
@@ -396,5 +409,20 @@ mod tests {
             crd["status"]["conditions"] = status.conditions;
             assert_eq!(CrdSummary::of(&crd).needs_cleanup, finalizer == CLEANUP_FINALIZER);
         }
+    }
+
+    #[test]
+    fn a_schema_is_reported_until_it_is_structural() {
+        let mut crd = json!({"spec": {"preserveUnknownFields": true}});
+        let status = desired_status(&CrdSummary::of(&crd), std::iter::empty(), NOW).expect("a new status");
+        assert_eq!(
+            condition_text(&status, "NonStructuralSchema"),
+            "True Violations: spec.preserveUnknownFields: Invalid value: true: must be false"
+        );
+
+        crd["spec"]["preserveUnknownFields"] = false.into();
+        crd["status"]["conditions"] = status.conditions;
+        let status = desired_status(&CrdSummary::of(&crd), std::iter::empty(), NOW).expect("a new status");
+        assert!(!status.conditions.to_string().contains("NonStructuralSchema"));
     }
 }

@@ -201,6 +201,10 @@ fn subresources(resource: &Resource) -> Vec<Subresource<'_>> {
     }
 
     subs.stable_sort_by_key(|sub| sub.name);
+    // Upstream lists `status` before `scale` for custom resources.
+    if resource.defined.is_some() {
+        subs.reverse();
+    }
     subs
 }
 

@@ -98,6 +98,22 @@ fn remote_version_discovery(remote: &RemoteApiService) -> Value {
     let discovery_state = remote.discovery_state();
     let freshness =
         if discovery_state.stale || discovery_state.resources.is_none() { "Stale" } else { "Current" };
-    let resources = discovery_state.resources.unwrap_or_else(|| json!([]));
-    json!({"version": &*remote.version, "resources": resources, "freshness": freshness})
+
+    let mut version = json!({"version": &*remote.version, "freshness": freshness});
+    if let Some(resources) = discovery_state.resources {
+        version["resources"] = resources;
+    }
+    version
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backend_that_never_responded_has_no_list_of_resources() {
+        let spec = json!({"group": "x.io", "version": "v1", "service": {"namespace": "n", "name": "s"}});
+        let remote = RemoteApiService::parse(&json!({"spec": spec}), None).expect("another server");
+        assert_eq!(remote_version_discovery(&remote), json!({"version": "v1", "freshness": "Stale"}));
+    }
 }

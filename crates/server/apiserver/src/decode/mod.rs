@@ -9,7 +9,7 @@ use std::sync::Arc;
 use api_machinery::apply::Tracked;
 use api_machinery::decode::{self, DecodeError, Decoded, Format};
 use api_machinery::empty_fields::EmptyFields;
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, Path};
 use api_machinery::negotiate::PROTOBUF;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
@@ -294,6 +294,12 @@ fn check_kind(resource: &Resource, value: &mut Value) -> Result<(), ApiError> {
         )));
     }
     if !kind.is_empty() && kind != resource.kind {
+        // Upstream decodes a custom resource of any kind, which then fails validation.
+        if resource.defined.is_some() {
+            let mut errors = Errors::new();
+            errors.invalid(&Path::new("kind"), kind, format!("must be {}", resource.kind));
+            return Err(ApiError::invalid(&resource.group, kind, meta::name(value), errors));
+        }
         return Err(ApiError::bad_request(format!(
             "{kind} in version {:?} cannot be handled as a {}: the path is for another kind",
             resource.version, resource.kind

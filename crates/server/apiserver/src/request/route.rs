@@ -211,6 +211,11 @@ fn supports_verb(resource: &Resource, info: &RequestInfo) -> Option<bool> {
     let verbs = match info.subresource.as_str() {
         "" => {
             let named = !info.name.is_empty();
+            // Bindings and reviews are only created, so their objects have no paths.
+            if named && resource.verbs.iter().all(|verb| verb == Verb::Create) {
+                return None;
+            }
+
             let fits_path = match verb {
                 Verb::Create => !named,
                 Verb::Get | Verb::Update | Verb::Patch | Verb::Delete => named,

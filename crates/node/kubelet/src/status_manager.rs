@@ -211,7 +211,7 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
 
         let change = match MERGE_KEYS.iter().find(|(list, _)| list == field) {
             Some((_, key)) => merged_list_patch(before, value, key),
-            None => value.clone(),
+            None => replacement_patch(before.unwrap_or(&Value::Null), value),
         };
         changes.insert(field.clone(), change);
     }
@@ -224,6 +224,17 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
 
     // The UID keeps the patch from reaching a new pod of the same name.
     Some(json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
+}
+
+/// A patch merges maps, so the keys that `new` lacks must be deleted with null.
+fn replacement_patch(old: &Value, new: &Value) -> Value {
+    let mut patch = new.clone();
+    if let (Value::Object(old), Value::Object(fields)) = (old, &mut patch) {
+        for (key, before) in old {
+            fields.insert(key.clone(), replacement_patch(before, &new[key]));
+        }
+    }
+    patch
 }
 
 /// The patch of a merged list: new and changed items, and deletions. Removed fields must be null, or the API keeps
@@ -304,6 +315,18 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": "True", "reason": null}],
                 "podIPs": [{"ip": "10.0.0.2"}, {"$patch": "delete", "ip": "10.0.0.1"}], "podIP": "10.0.0.2",
             }}))
+        );
+    }
+
+    #[test]
+    fn resources_that_the_status_no_longer_has_are_removed() {
+        let old =
+            status(json!({"resources": {"requests": {"cpu": "1", "memory": "1"}, "limits": {"cpu": "1"}}}));
+        let new = status(json!({"resources": {"requests": {"cpu": "2"}}}));
+        let patch = status_patch(&Pod { status: Some(old), ..Pod::default() }, &new).expect("a patch");
+        assert_eq!(
+            patch["status"]["resources"],
+            json!({"requests": {"cpu": "2", "memory": null}, "limits": null})
         );
     }
 }

@@ -11,6 +11,7 @@ pub mod restart_all;
 mod status;
 #[cfg(test)]
 mod tests;
+mod totals;
 mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -83,7 +83,7 @@ pub(super) fn actual_resources<'a>(
     }
 }
 
-const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
+pub(super) const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 #[derive(PartialEq)]
 struct RequestAndLimit {

@@ -17,6 +17,7 @@ use super::lost::{UNKNOWN_EXIT_CODE, last_termination, reported_status, unknown_
 use super::resize::{actual_resources, is_resize_in_progress};
 use super::restart::{restarts, should_restart_init};
 use super::restart_all::{self, awaits_restart};
+use super::totals::totals;
 use super::{Inputs, ResizeState, RuntimeContainer, State, Waiting};
 use crate::pod::{
     as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted,
@@ -73,10 +74,10 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
     let Statuses { init, mut regular, ephemeral } = statuses;
     regular.stable_sort_by(|one, other| one.name.cmp(&other.name));
 
-    let pod_level = spec(inputs.pod).resources.as_ref();
+    let totals = totals(inputs.pod);
     // `resources` is what is in effect, and `allocatedResources` what was granted.
     let is_resizing = old.resources.is_some() && is_resize_in_progress(inputs);
-    let resources = if is_resizing { old.resources.clone() } else { pod_level.cloned() };
+    let resources = if is_resizing { old.resources.clone() } else { totals.resources };
 
     PodStatus {
         conditions: Some(conditions),
@@ -92,7 +93,7 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         start_time: Some(Time(whole_second(start_time(inputs)))),
         observed_generation: inputs.pod.metadata.generation,
         resources,
-        allocated_resources: pod_level.and_then(|pod_level| pod_level.requests.clone()),
+        allocated_resources: totals.allocated,
         reason,
         message: message.filter(|message| !message.is_empty()),
         ..old

@@ -142,7 +142,7 @@ async fn added_pod_level_resources_have_no_effect_until_they_fit() {
     node.status(&path, "deferred", |status| status["conditions"].to_string().contains("Deferred")).await;
     node.restart_kubelet().await;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(node.api.history(&path).iter().all(|pod| pod["status"]["allocatedResources"].is_null()));
+    assert!(node.api.history(&path).iter().all(|pod| pod["status"]["allocatedResources"]["cpu"] != "1"));
     assert!(node.runtime.calls("update").is_empty());
 
     node.api.delete_pod(&other, 1);

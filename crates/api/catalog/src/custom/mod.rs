@@ -147,7 +147,11 @@ fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Reso
     let name = required_text(version, "name", "spec.versions[*].name")?;
     let kind = required_text(names, "kind", "spec.names.kind")?;
     let subresources = subresources(&version["subresources"]);
-    let scheme = Arc::new(VersionSchema::of(schema, subresources.scale.clone()));
+    let scheme = Arc::new(VersionSchema::of(
+        schema,
+        subresources.scale.clone(),
+        spec["preserveUnknownFields"] == true,
+    ));
 
     Ok(Resource {
         list_kind: text_or(&names["listKind"], || format!("{kind}List")),
@@ -162,7 +166,7 @@ fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Reso
         columns: columns(&version["additionalPrinterColumns"]),
         selectable: selectable(&version["selectableFields"]),
         schema: scheme.structure(),
-        definition: format!("{}.{name}.{kind}", reverse_domain(&group)).into(),
+        definition: format!("{}.{kind}", openapi_package(&group, &name)).into(),
         rules: rules(subresources.status),
         priority: 0,
         deprecation: None,
@@ -173,6 +177,15 @@ fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Reso
         version: name,
         kind,
     })
+}
+
+/// The prefix of the names of a version's kind and list kind in OpenAPI, which must not replace built-in definitions.
+fn openapi_package(group: &str, version: &str) -> String {
+    let package = format!("{}.{version}", reverse_domain(group));
+    let is_in_package = |name: &str| name.rsplit_once('.').is_some_and(|(prefix, _)| prefix == package);
+    let is_taken = group.ends_with(".k8s.io")
+        && crate::schemas::arena().definitions().any(|(name, _)| is_in_package(name));
+    if is_taken { format!("{package}_v2") } else { package }
 }
 
 /// `com.example` for `example.com`.
@@ -288,7 +301,9 @@ impl Defined for VersionSchema {
     }
 
     fn openapi(&self, v2: bool, reference: &mut dyn FnMut(&str) -> Value) -> Value {
-        openapi::document(&self.schema(), v2, reference)
+        // Old kubectl versions would refuse the fields that a published schema lacks.
+        let schema = if v2 && self.preserves_all { Value::Null } else { self.schema() };
+        openapi::document(&schema, v2, reference)
     }
 }
 

@@ -21,6 +21,8 @@ use super::{objects, structure};
 pub struct VersionSchema {
     text: Bytes,
     scale: Option<ScalePaths>,
+    /// `spec.preserveUnknownFields`, which only a CRD from `v1beta1` can have.
+    pub(super) preserves_all: bool,
     compiled: OnceLock<Compiled>,
 }
 
@@ -32,15 +34,17 @@ struct Compiled {
 }
 
 impl VersionSchema {
-    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>) -> VersionSchema {
-        VersionSchema { text, scale, compiled: OnceLock::new() }
+    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>, preserves_all: bool) -> VersionSchema {
+        VersionSchema { text, scale, preserves_all, compiled: OnceLock::new() }
     }
 
     /// The structure, built on first use.
     pub(super) fn structure(&self) -> SchemaRef {
         let text = self.text.clone();
-        let arena =
-            SharedArena::lazy(move || structure::build_arena(&parse_schema(&text), crate::schemas::arena()));
+        let preserves_all = self.preserves_all;
+        let arena = SharedArena::lazy(move || {
+            structure::build_arena(&parse_schema(&text), crate::schemas::arena(), preserves_all)
+        });
         SchemaRef { arena, root: structure::ROOT }
     }
 

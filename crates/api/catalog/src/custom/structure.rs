@@ -15,10 +15,10 @@ pub(super) const MAX_DEPTH: usize = 100;
 pub(super) const ROOT: NodeId = NodeId(0);
 
 /// The nodes of a schema, the root first. `built_in` has the schema of metadata.
-pub(super) fn build_arena(schema: &Value, built_in: &Arena) -> Arena {
+pub(super) fn build_arena(schema: &Value, built_in: &Arena, preserves_all: bool) -> Arena {
     let mut arena = Arena::new();
     let root = arena.add(Node::of(Kind::Any));
-    let mut builder = ArenaBuilder { arena, built_in, metadata: None };
+    let mut builder = ArenaBuilder { arena, built_in, preserves_all, metadata: None };
     let node = builder.read(schema, true, 0);
     builder.arena.set(root, node);
     builder.arena
@@ -37,6 +37,8 @@ fn is_open_struct(schema: &Value) -> bool {
 struct ArenaBuilder<'b> {
     arena: Arena,
     built_in: &'b Arena,
+    /// Whether every object outside metadata keeps its unknown fields.
+    preserves_all: bool,
     metadata: Option<NodeId>,
 }
 
@@ -52,6 +54,7 @@ impl ArenaBuilder<'_> {
         let mut node = Node::of(self.kind(schema, is_root, depth));
         node.nullable = is_true(schema, "nullable");
         node.preserve_unknown = is_true(schema, "x-kubernetes-preserve-unknown-fields")
+            || self.preserves_all
             || node.kind == Kind::Any
             || is_open_struct(schema);
         if node.preserve_unknown {
@@ -119,7 +122,11 @@ impl ArenaBuilder<'_> {
             values @ Value::Object(_) => return Kind::Map(self.add(values, depth + 1)),
             // Free-form values.
             Value::Bool(true) if !is_open_struct(schema) => {
-                let any = Node { nullable: true, ..Node::of(Kind::Object(Vec::new())) };
+                let any = Node {
+                    nullable: true,
+                    preserve_unknown: self.preserves_all,
+                    ..Node::of(Kind::Object(Vec::new()))
+                };
                 return Kind::Map(self.arena.add(any));
             }
             _ => {}
@@ -237,7 +244,7 @@ mod tests {
     use serde_json::json;
 
     fn built(schema: &Value) -> Arena {
-        build_arena(schema, crate::schemas::arena())
+        build_arena(schema, crate::schemas::arena(), false)
     }
 
     fn pruned(schema: &Value, mut value: Value) -> (Value, Vec<String>) {

@@ -85,3 +85,31 @@ fn status_is_changed_through_its_subresource_only() {
         "spec": {"x": 1}, "status": {"s": 2}});
     assert_eq!(changed(with.prepare_status), expected);
 }
+
+#[test]
+fn a_crd_that_preserves_unknown_fields_prunes_only_metadata() {
+    let mut crd = widget();
+    crd["spec"]["preserveUnknownFields"] = true.into();
+    crd["spec"]["versions"][1]["schema"] = json!({"openAPIV3Schema": {"properties": {
+        "spec": {"type": "object"},
+        "free": {"type": "object", "additionalProperties": true},
+    }}});
+    let defined = define(&crd).expect("is a definition");
+    let resource = &defined.storage().resource;
+
+    let mut object = json!({"metadata": {"a": 1}, "spec": {"b": 1}, "free": {"c": {"d": 1}}, "e": 1});
+    let pruned = api_machinery::structural::prune(&mut object, resource.schema.view());
+    assert_eq!(pruned, ["unknown field \"metadata.a\""]);
+
+    let schema = resource.defined.as_ref().expect("is custom");
+    assert_eq!(schema.openapi(true, &mut |_| Value::Null), json!({"type": "object"}));
+}
+
+#[test]
+fn a_crd_does_not_take_a_built_in_openapi_name() {
+    let mut crd = widget();
+    crd["spec"]["group"] = "core.api.k8s.io".into();
+    crd["spec"]["names"]["kind"] = "Pod".into();
+    let defined = define(&crd).expect("is a definition");
+    assert_eq!(defined.storage().resource.definition, "io.k8s.api.core.v1_v2.Pod");
+}

@@ -156,7 +156,11 @@ pub(crate) fn validate_pvc_update(new: &Value, old: &Value, errors: &mut Errors)
     let old_spec = old_root.get("spec");
 
     validate_class_annotation_update(new, old, errors);
-    if !check::equivalent(Some(&without_permitted_changes(new, old)), Some(&old["spec"])) {
+
+    // A PVC from before Kubernetes 1.24 has no `dataSourceRef`, which this update has been given.
+    let mut mirrored = serde_json::json!({"spec": old["spec"]});
+    super::mirror_data_source(&mut mirrored, old);
+    if !check::equivalent(Some(&without_permitted_changes(new, old)), Some(&mirrored["spec"])) {
         spec.forbidden(errors, "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims");
     }
 

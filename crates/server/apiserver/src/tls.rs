@@ -150,7 +150,7 @@ impl Tls {
         let provider = Arc::new(trust::crypto_provider());
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
-            .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(clients.clone())))
+            .with_client_cert_verifier(Arc::new(KeyPossessionVerifier::new(&clients, None)))
             .with_cert_resolver(trust::single_certificate(chain, key)?);
         config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
@@ -175,7 +175,14 @@ impl Tls {
         {
             return Err(TlsError::EveryClientAProxy);
         }
-        Ok(Tls { proxies: Some((client_verifier(&authorities)?, rules)), ..self })
+
+        let tls = Tls { proxies: Some((client_verifier(&authorities)?, rules)), ..self };
+        tls.restricted(&TlsOptions::default(), false)
+    }
+
+    pub(crate) fn verifier(&self) -> Arc<dyn ClientCertVerifier> {
+        let proxies = self.proxies.as_ref().map(|(roots, _)| &**roots);
+        Arc::new(KeyPossessionVerifier::new(&self.clients, proxies))
     }
 
     /// Takes over the connections that [`Tls::users_of_other_cas`] looks at.
@@ -215,7 +222,7 @@ impl Tls {
     pub(crate) fn restricted(&self, options: &TlsOptions, only_http1: bool) -> Result<Tls, TlsError> {
         let mut config = options
             .builder()?
-            .with_client_cert_verifier(Arc::new(KeyPossessionVerifier(self.clients.clone())))
+            .with_client_cert_verifier(self.verifier())
             .with_cert_resolver(self.config.cert_resolver.clone());
         config.ignore_client_order = trust::prefers_chacha20();
         config.alpn_protocols.clone_from(&self.config.alpn_protocols);
@@ -233,7 +240,21 @@ fn client_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<Roots>
 /// Accepts any certificate whose key the client holds. Trust is checked after the handshake, so that a client with the
 /// certificate of an old cluster gets "401 Unauthorized" instead of a TLS error.
 #[derive(Debug)]
-struct KeyPossessionVerifier(Arc<Roots>);
+struct KeyPossessionVerifier {
+    clients: Arc<Roots>,
+    /// The CAs that the handshake names. Go's TLS client withholds a certificate of any other.
+    subjects: Vec<DistinguishedName>,
+}
+
+impl KeyPossessionVerifier {
+    fn new(clients: &Arc<Roots>, proxies: Option<&Roots>) -> Self {
+        let mut subjects = clients.root_hint_subjects().to_vec();
+        if let Some(proxies) = proxies {
+            subjects.extend_from_slice(proxies.root_hint_subjects());
+        }
+        KeyPossessionVerifier { clients: clients.clone(), subjects }
+    }
+}
 
 impl ClientCertVerifier for KeyPossessionVerifier {
     fn client_auth_mandatory(&self) -> bool {
@@ -241,7 +262,7 @@ impl ClientCertVerifier for KeyPossessionVerifier {
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.0.root_hint_subjects()
+        &self.subjects
     }
 
     fn verify_client_cert(
@@ -259,7 +280,7 @@ impl ClientCertVerifier for KeyPossessionVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls12_signature(message, certificate, signature)
+        self.clients.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -268,10 +289,10 @@ impl ClientCertVerifier for KeyPossessionVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.0.verify_tls13_signature(message, certificate, signature)
+        self.clients.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_verify_schemes()
+        self.clients.supported_verify_schemes()
     }
 }

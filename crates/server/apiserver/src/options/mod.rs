@@ -9,17 +9,19 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail};
 use api_client::options::parse_port_range;
+use api_client::reload::Reloading;
 use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
 use field_support::flags::Program;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::sync::watch;
 
 pub use self::settings::ApiserverSettings;
 use self::settings::read_keys;
 use crate::RequestHeader;
-use crate::config::Authentication;
+use crate::config::{Authentication, AuthenticationUpdate};
 use crate::gate::Methods;
 use crate::kubelets::TlsKubelets;
 use crate::tls::Tls;
@@ -187,12 +189,31 @@ impl KubeApiserverFlags {
             dns_addresses: Vec::new(),
             shared_store: !self.etcd_servers.is_empty(),
             stale_reads_without_quorum: self.stale_reads_without_quorum,
-            authentication: Authentication {
-                client_ca: self.client_ca()?,
-                request_header: self.request_header()?,
-            },
+            authentication: self.authentication()?,
             ..crate::Config::default()
         })
+    }
+
+    fn authentication(&self) -> Result<Authentication> {
+        Ok(Authentication { client_ca: self.client_ca()?, request_header: self.request_header()? })
+    }
+
+    /// Like [`Self::tls`], but follows the files. The receiver gets the CAs of each valid state, for aggregated API servers.
+    pub fn reloading_tls(&self) -> Result<(Reloading<Tls>, watch::Receiver<AuthenticationUpdate>)> {
+        let serving = self.serving_files().map(|(_, path)| path);
+        let files = serving.iter().chain(&self.client_ca_file).chain(&self.requestheader_client_ca_file);
+
+        let (sender, updates) = watch::channel(AuthenticationUpdate::default());
+        let flags = self.clone();
+        let load = move || -> Result<Tls> {
+            let tls = flags.tls()?;
+            sender.send_replace(AuthenticationUpdate {
+                settings: flags.authentication()?,
+                retired: String::new(),
+            });
+            Ok(tls)
+        };
+        Ok((Reloading::from_files(files.cloned(), load)?, updates))
     }
 
     fn client_ca(&self) -> Result<String> {
@@ -376,5 +397,28 @@ mod tests {
         flags.client_ca_file = Some("/dev/null".into());
 
         assert_eq!(flags.config(Ipv4Addr::LOCALHOST.into()).expect("valid").event_ttl, Duration::MAX);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_cas_are_named_in_the_handshake_and_published_when_they_change() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let issue = |name: &str| {
+            let key = rcgen::KeyPair::generate().expect("a key");
+            let pem = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate").pem();
+            let path = directory.path().join(name);
+            std::fs::write(&path, format!("{pem}{}", key.serialize_pem())).expect("written");
+            (Some(path), pem)
+        };
+        let mut flags = Only::parse_from(format!("{REQUIRED} --data-dir /g").split_whitespace()).flags;
+        (flags.tls_cert_file, _) = issue("server");
+        flags.tls_private_key_file = flags.tls_cert_file.clone();
+        (flags.client_ca_file, _) = issue("clients");
+        (flags.requestheader_client_ca_file, _) = issue("proxies");
+        let (tls, updates) = flags.reloading_tls().expect("valid files");
+
+        let (_, new_ca) = issue("clients");
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(tls.get().verifier().root_hint_subjects().len(), 2);
+        assert!(updates.borrow().settings.client_ca.contains(&new_ca));
     }
 }

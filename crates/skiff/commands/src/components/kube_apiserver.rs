@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_client::identity::Identity;
-use api_client::reload::Reloading;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
@@ -51,11 +50,8 @@ async fn serve(
 ) -> Result<()> {
     let clock = Clock::system();
     let entropy = Entropy::from_os();
-    let [(_, serving_chain), (_, serving_key)] = flags.serving_files();
-    let files = [&serving_chain, &serving_key];
-    let files = files.into_iter().chain(&flags.client_ca_file).chain(&flags.requestheader_client_ca_file);
-    let tls_flags = flags.clone();
-    let tls = Reloading::from_files(files.cloned(), move || tls_flags.tls())?;
+    let [(_, serving_chain), _] = flags.serving_files();
+    let (tls, authentication_updates) = flags.reloading_tls()?;
 
     let mut config = flags.config(host::system::primary_address())?;
     if let (Some(chain), Some(key)) = (&flags.proxy_client_cert_file, &flags.proxy_client_key_file) {
@@ -63,6 +59,7 @@ async fn serve(
             Identity::from_files(chain, key).context("--proxy-client-cert-file, --proxy-client-key-file")?;
         config.proxy_client = Some(ProxyClient::from_resolver(identity));
     }
+    config.authentication_updates = Some(authentication_updates);
     config.explain = Some(Arc::new(Explainer));
     config.memory_limit = host::memory::limit();
     let kubelets = Arc::new(kubelets(&flags)?);

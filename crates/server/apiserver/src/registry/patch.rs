@@ -56,9 +56,11 @@ pub async fn patch(
         return Box::pin(apply::apply(registry, call, body, warnings)).await;
     }
 
+    // The media type comes first: a client that applies in CBOR falls back to JSON only after a 415.
+    Patch::check_media_type(call, body)?;
     let options = WriteOptions::parse_patch(&call.query)?;
     let lens = Lens::of(&call.stored, &call.info.subresource)?;
-    let (patch, findings) = Patch::read(call, body)?;
+    let (patch, findings) = Patch::read(body)?;
     let parsed = ParsedPatch { patch, findings, validation: options.field_validation };
 
     let field_manager = FieldManager::new(registry, call, &lens, &options.manager);
@@ -110,7 +112,20 @@ impl Edit for PatchEdit<'_> {
 }
 
 impl Patch {
-    fn read(call: &ResourceCall, body: &Body) -> Result<(Patch, Vec<String>), ApiError> {
+    fn check_media_type(call: &ResourceCall, body: &Body) -> Result<(), ApiError> {
+        match body.media.as_str() {
+            JSON | MERGE => Ok(()),
+            // Custom resources have no patch strategies.
+            _ if call.resource.defined.is_some() => {
+                Err(ApiError::unsupported_media_type(&[JSON, MERGE, apply::MEDIA]))
+            }
+            STRATEGIC => Ok(()),
+            _ => Err(ApiError::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
+                .with_details(Details::default())),
+        }
+    }
+
+    fn read(body: &Body) -> Result<(Patch, Vec<String>), ApiError> {
         match body.media.as_str() {
             JSON => {
                 let (patch, findings) = api_machinery::patch::json::Patch::parse_with_findings(&body.bytes)?;
@@ -125,16 +140,10 @@ impl Patch {
                 let (patch, findings) = decode::patch_object(body)?;
                 Ok((Patch::Merge(patch), findings))
             }
-            // Custom resources have no patch strategies.
-            _ if call.resource.defined.is_some() => {
-                Err(ApiError::unsupported_media_type(&[JSON, MERGE, apply::MEDIA]))
-            }
-            STRATEGIC => {
+            _ => {
                 let (patch, findings) = decode::patch_object(body)?;
                 Ok((Patch::Strategic(patch), findings))
             }
-            _ => Err(ApiError::new(Reason::UnsupportedMediaType, "415: Unsupported Media Type")
-                .with_details(Details::default())),
         }
     }
 

@@ -1,8 +1,8 @@
 //! Reviews and token requests, which the gate evaluates and which are not stored.
 
 use api_machinery::field::Errors;
-use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::{meta, structural};
 use http::StatusCode;
 use serde_json::{Value, json};
 
@@ -110,7 +110,17 @@ pub async fn create_token(
     meta::set_namespace(&mut request, meta::namespace(&account));
     let now = registry.clock.now_rfc3339();
     meta::set_text(&mut request, "creationTimestamp", &now);
+    prune_token_request(&mut request)?;
     Ok(Reply::value(request).with_code(StatusCode::CREATED))
+}
+
+/// Drops the unknown fields that the client or a webhook has added, with which the response could not be protobuf.
+fn prune_token_request(request: &mut Value) -> Result<(), ApiError> {
+    let arena = api_catalog::catalog().arena();
+    let definition = arena.definition("io.k8s.api.authentication.v1.TokenRequest");
+    let definition = definition.ok_or_else(|| ApiError::internal("TokenRequest has no schema"))?;
+    drop(structural::prune(request, arena.view(definition)));
+    Ok(())
 }
 
 /// Sets a field of a section of a `TokenRequest` if it is absent or empty.

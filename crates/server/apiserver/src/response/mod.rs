@@ -83,7 +83,10 @@ pub async fn send(
             audited::record_object(&responder.clock, call, &converted[0]);
             object_response(responder, call, &converted[0])?
         }
-        Content::Value(value) => {
+        Content::Value(mut value) => {
+            if call.accept.transform == Transform::Table && call.info.subresource == "scale" {
+                value = table::scale_table(&responder.clock, call, &value);
+            }
             audited::record_value(&value);
             value_response(&value, call.accept)?
         }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::{Media, Transform};
-use api_machinery::resource::Resource;
+use api_machinery::resource::{Cell, Column, Resource};
 use api_machinery::status::ApiError;
 use api_machinery::table::{self, IncludeObject, RowWriter};
 use bytes::BytesMut;
@@ -43,6 +43,29 @@ pub fn build_table(clock: &Clock, call: &ResourceCall, objects: &[Value], page: 
     );
     table[ROWS] = objects.iter().map(|object| build_row(call, object, now)).collect();
     table
+}
+
+/// The table of a `Scale`, which has the same columns for every kind.
+pub fn scale_table(clock: &Clock, call: &ResourceCall, scale: &Value) -> Value {
+    // A Scale omits a zero.
+    let desired = Cell::Fn(|scale, _| scale["spec"]["replicas"].as_i64().unwrap_or(0).into());
+    let columns = [
+        ("Name", "string", "The name of the scaled object.", Cell::Path(".metadata.name".into())),
+        ("Desired", "integer", "The replicas that it should have.", desired),
+        ("Available", "integer", "The replicas that it has.", Cell::Path(".status.replicas".into())),
+        ("Age", "string", "The time since it was created.", Cell::Age),
+    ];
+    let columns = columns.map(|(name, kind, description, cell)| Column {
+        name: name.into(),
+        kind: kind.into(),
+        format: "".into(),
+        description: description.into(),
+        priority: 0,
+        cell,
+    });
+
+    let metadata = json!({"resourceVersion": api_machinery::meta::resource_version(scale)});
+    table::table(&columns, [scale], metadata, call.accept.meta_version, include_object(call), clock.now())
 }
 
 /// The row of an object in the requested version.

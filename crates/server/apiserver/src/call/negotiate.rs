@@ -37,9 +37,7 @@ impl Accept {
         }
 
         let chosen = negotiate::accept(Some(&header), offer)?;
-        // Only v1 has protobuf field numbers.
-        let meta_version =
-            if chosen.version == "v1beta1" && chosen.format != Media::Protobuf { "v1beta1" } else { "v1" };
+        let meta_version = if chosen.version == "v1beta1" { "v1beta1" } else { "v1" };
         Ok(Accept {
             format: chosen.format,
             transform: chosen.transform,

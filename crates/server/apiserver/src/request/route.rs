@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::negotiate::Offer;
+use api_machinery::negotiate::{Media, Offer};
 use api_machinery::resource::{Resource, Storage, Verb, Verbs};
 use api_machinery::status::ApiError;
 use http::Method;
@@ -96,7 +96,12 @@ pub async fn find(
             .as_ref()
             .is_some_and(|crd| !matches!(*crd.conversion, Conversion::Webhook(_))),
     };
-    let accept = Accept::negotiate(&call.headers, &call.target, offer)?;
+    let mut accept = Accept::negotiate(&call.headers, &call.target, offer)?;
+    // The lists of v1beta1 have other protobuf field numbers than all other lists.
+    if accept.format == Media::Protobuf && matches!(call.info.verb.as_str(), "list" | "deletecollection") {
+        accept.meta_version = "v1";
+    }
+
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
 }

@@ -129,3 +129,15 @@ async fn an_unknown_protobuf_field_in_options_is_a_warning() {
     assert_eq!(response.status(), 200);
     assert!(response.headers()["warning"].to_str().expect("text").contains("unknown field number 15"));
 }
+
+#[tokio::test(start_paused = true)]
+async fn metadata_in_protobuf_has_the_requested_version_except_in_lists() {
+    let fixture = Fixture::new().await;
+    let accept = format!("{PROTOBUF};as=PartialObjectMetadata;g=meta.k8s.io;v=v1beta1");
+
+    for (suffix, version) in [("/default", "v1beta1"), ("?watch=1&timeoutSeconds=1", "v1beta1"), ("", "v1")] {
+        let path = format!("/api/v1/namespaces{suffix}");
+        let body = text(get(&fixture, &path, &[("accept", &accept)]).await).await;
+        assert!(String::from_utf8_lossy(&body).contains(&format!("meta.k8s.io/{version}\x12")), "{path}");
+    }
+}

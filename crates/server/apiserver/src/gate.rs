@@ -62,12 +62,9 @@ impl ClusterGate {
             used: UsedSecrets::default(),
         };
 
-        ClusterGate {
-            authenticator,
-            admission: Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings },
-            authorizer,
-            limits,
-        }
+        let admission = Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings };
+        admission.initialize_metrics();
+        ClusterGate { authenticator, admission, authorizer, limits }
     }
 }
 

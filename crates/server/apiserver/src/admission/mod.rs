@@ -87,6 +87,13 @@ pub struct Admission {
 }
 
 impl Admission {
+    /// Creates the series that are reported before any request.
+    pub fn initialize_metrics(&self) {
+        if self.settings.runs("PodSecurity") {
+            pod_security::initialize_metrics();
+        }
+    }
+
     /// Whether a plugin reads the pod template of an update that leaves it unchanged.
     pub async fn reads_template(&self, info: &RequestInfo) -> bool {
         self.settings.runs("PodSecurity")

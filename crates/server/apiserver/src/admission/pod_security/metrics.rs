@@ -24,6 +24,15 @@ static ERRORS: Counter<4> = Counter::new(
     &["fatal", "request_operation", "resource", "subresource"],
 );
 
+/// Starts the usual series of exemptions at zero, so that an alert on their increase sees the first one.
+pub fn initialize_metrics() {
+    for operation in ["create", "update"] {
+        for resource in ["pod", "controller"] {
+            EXEMPTIONS.with([operation, resource, ""]).add(0);
+        }
+    }
+}
+
 /// `mode` is `enforce`, `warn` or `audit`, and `decision` is `allow` or `deny`.
 pub(super) fn record_evaluation(
     request: &AdmissionRequest<'_>,

@@ -22,6 +22,7 @@ use small_code::StableSort;
 
 use self::configuration::PodSecuritySettings;
 use self::levels::{Level, Policy, Standard};
+pub use self::metrics::initialize_metrics;
 use self::violation::Violation;
 use super::{forbidden, is_core_resource};
 use crate::references::spec;

@@ -475,3 +475,12 @@ async fn errors_are_counted() {
         assert!(page.contains(&format!("pod_security_errors_total{{fatal=\"{fatal}\"")), "{page}");
     }
 }
+
+#[test]
+fn exemptions_are_reported_before_the_first() {
+    initialize_metrics();
+    let page = instrumentation::API_SERVER.page_without_process().text();
+    assert!(
+        page.contains(r#"pod_security_exemptions_total{request_operation="update",resource="controller""#)
+    );
+}

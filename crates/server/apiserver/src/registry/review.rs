@@ -84,13 +84,15 @@ pub async fn create_token(
 
     let create_options = options.to_value("CreateOptions");
     let admission = AdmissionAttributes::creating(call, options.dry_run, &create_options);
-    let stored = read_from_store(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
-    let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
 
     // Policies that limit tokens read these fields, so they are defaulted first, each at upstream's stage.
     default_field(&mut request, "metadata", "namespace", call.namespace.as_str().into());
     default_field(&mut request, "spec", "expirationSeconds", DEFAULT_TOKEN_SECONDS.into());
     registry.admission.mutate(&admission, Some(&mut request), warnings).await?;
+
+    // Read only now, so that a request that is not admitted does not learn whether the account exists.
+    let stored = read_from_store(&registry.backend, call).await?.ok_or_else(|| call.not_found())?;
+    let account = stored.value().ok_or_else(|| ApiError::internal("failed to decode the stored object"))?;
 
     default_field(&mut request, "metadata", "name", meta::name(&account).into());
     default_field(&mut request, "metadata", "uid", meta::uid(&account).into());

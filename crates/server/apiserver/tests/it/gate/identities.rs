@@ -429,3 +429,18 @@ async fn a_user_may_have_many_groups_over_http1() {
     let response = send_request(&machine, &root(&machine), "GET /api", &headers, "").await;
     assert_eq!(response.status(), 200);
 }
+
+#[tokio::test]
+async fn a_token_request_is_admitted_before_its_account_is_read() {
+    let cluster = Cluster::new().await;
+    cluster.account("default").await;
+    cluster.pod("p", "a", json!({})).await;
+    let account = "/api/v1/namespaces/default/serviceaccounts/default";
+    cluster.must(&admin(), "DELETE", account, None).await;
+
+    let path = format!("{account}/token");
+    let (code, status) =
+        cluster.outside(Some(Client::Node), &[], "POST", &path, Some(&json!({"spec": {}}))).await;
+    assert_eq!(code, 403, "{status}");
+    assert!(status.to_string().contains("not bound to a pod"), "{status}");
+}

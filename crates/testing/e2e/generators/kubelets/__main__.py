@@ -24,8 +24,16 @@ from .wave import BLOCK_SIZE, Wave, restarted_programs, wait_for_kubelets
 
 DEFAULT_RUNTIME = f"sh {Path(__file__).with_name('containerd.sh')}"
 STOCK_CONFIG = {
-    # Features that Skiff has, and that are off by default in the stock version.
-    "featureGates": {"ContainerRestartRules": True, "HostnameOverride": True, "KubeletCrashLoopBackOffMax": True},
+    "featureGates": {
+        # Features that Skiff has, and that are off by default in 1.34.
+        "ContainerRestartRules": True,
+        "HostnameOverride": True,
+        "KubeletCrashLoopBackOffMax": True,
+        # The default of 1.34. The proxy's pulls return a preloaded image, which stock would then pull under every name.
+        "KubeletEnsureSecretPulledImages": False,
+    },
+    # From 1.35 on, the stock kubelet otherwise refuses a host with cgroup v1.
+    "failCgroupV1": False,
     "kubeAPIQPS": 1000,
     "kubeAPIBurst": 1000,
     "volumePluginDir": "/run/flex-volumes",

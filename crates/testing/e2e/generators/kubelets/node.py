@@ -106,7 +106,8 @@ class Node:
             "failSwapOn": False,
             "healthzPort": 0,
             "makeIPTablesUtilChains": False,
-            "maxParallelImagePulls": 100,
+            # With more, the stock kubelet of 1.36 panics.
+            "maxParallelImagePulls": 31,
             "maxPods": 250,
             "memorySwap": {"swapBehavior": "NoSwap"},
             "podCIDR": "10.42.0.0/16",

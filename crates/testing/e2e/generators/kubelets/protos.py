@@ -51,13 +51,24 @@ def _decompress_all(binary: mmap.mmap) -> Iterator[bytes]:
             continue
 
 
+def _with_text_variables(descriptor: bytes) -> bytes:
+    """The CRI of 1.36 has the values of environment variables as bytes. In base64, no address could be masked."""
+    file = descriptor_pb2.FileDescriptorProto.FromString(descriptor)
+    for message in file.message_type:
+        if message.name == "KeyValue":
+            for field in message.field:
+                field.type = field.TYPE_STRING
+    serialized: bytes = file.SerializeToString()
+    return serialized
+
+
 class Protos:
     def __init__(self, stock_kubelet: Path) -> None:
         self._pool = descriptor_pool.DescriptorPool()
         for imported in (descriptor_pb2, timestamp_pb2, wrappers_pb2):
             self._pool.AddSerializedFile(imported.DESCRIPTOR.serialized_pb)
         for descriptor in read_descriptors(stock_kubelet, b"|".join([CRI_FILE, REGISTRATION_FILE, CSI_FILE])):
-            self._pool.AddSerializedFile(descriptor)
+            self._pool.AddSerializedFile(_with_text_variables(descriptor))
 
     def decode(self, type_name: str, data: bytes) -> Message:
         return message_factory.GetMessageClass(self._pool.FindMessageTypeByName(type_name)).FromString(data)

@@ -157,7 +157,7 @@ fn secret_key(
     }
 }
 
-/// The CRI carries variables as UTF-8, and the kernel ends one at a NUL byte. As with upstream, a container does not start
+/// The OCI spec carries variables as UTF-8, and the kernel ends one at a NUL byte. A container does not start
 /// with an altered value. The error never quotes it.
 fn secret_text(secret: &str, key: &str, value: &[u8]) -> Result<String, ConfigError> {
     match str::from_utf8(value) {

@@ -27,6 +27,7 @@ REWORDED = [
         (r"(must be no more than \d+) bytes", r"\1 characters"),
         (r"a valid label key must consist", "a qualified name must consist"),
         (r"when pod `restartPolicy` is", "when `restartPolicy` is"),
+        (r"^scheduling\.tolerations(?=\[\d+\]\.)", "scheduling.tolerations.tolerations"),
     ]
 ]
 # Controllers inside the API server write the status of these kinds at any time.
@@ -60,6 +61,9 @@ TYPE_OF_FAILED_RULE = re.compile(
 )
 UNSUPPORTED_WARNING = re.compile(r"not supported by Skiff: |has no effect in Skiff: ")
 POD_LEVEL_RESIZE = "[]: Forbidden: pods with pod-level resources cannot be resized"
+DRA_KINDS = {"DeviceClass", "ResourceClaim", "ResourceClaimTemplate", "ResourceSlice"}
+# After 1.34, these errors end the validation of their field in those kinds.
+FINAL_ERROR = re.compile(r"^spec: .*field is immutable$|^\S+ Too many: |`firstAvailable` is required, but multiple")
 MAX_SIGNATURE_LENGTH = 150
 MISSING = "(absent)"
 
@@ -172,7 +176,9 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     if ours != theirs and names_one_undeclared_field(skiff, stock):
         text = "error~ the stock server names one of several undeclared fields"
         return [Difference(text, skiff.body["message"], stock.body["message"])]
-    differences = list(compare_texts("error", kind, ours, theirs))
+    nested = below_final_errors(ours, theirs) if kind in DRA_KINDS else set()
+    differences = list(compare_texts("error", kind, ours, theirs - nested))
+    differences += [Difference("error- inside a DRA field that is refused whole", MISSING, text) for text in sorted(nested)]
     if skiff.ok:
         differences += compare_objects(kind, skiff.body, stock.body)
     our_warnings, their_warnings = (set(map(masked, response.warnings)) for response in (skiff, stock))
@@ -180,6 +186,13 @@ def compare(kind: str, skiff: Response, stock: Response) -> list[Difference]:
     unsupported = set(filter(UNSUPPORTED_WARNING.search, our_warnings))
     differences += [Difference("warning+ a field or kind has no effect", text, MISSING) for text in sorted(unsupported)]
     return [*differences, *compare_texts("warning", kind, our_warnings - unsupported, their_warnings)]
+
+
+def below_final_errors(ours: set[str], theirs: set[str]) -> set[str]:
+    """The errors that only the stock server has, inside a field for which both have a final error."""
+    fields = [text.partition(": ")[0] for text in ours & theirs if FINAL_ERROR.search(text)]
+    prefixes = tuple(field + separator for field in fields for separator in ".[")
+    return {text for text in theirs - ours if text.startswith(prefixes)}
 
 
 def names_one_undeclared_field(skiff: Response, stock: Response) -> bool:

@@ -26,9 +26,9 @@ const KERNEL_ARGUMENTS: &str =
 pub enum Workload {
     /// The packages' test binaries.
     Tests,
-    /// A node with the built-in runtime that creates its cgroups itself, on the disk that a power cut left.
+    /// A node with the built-in runtime that creates its cgroups itself.
     BuiltinCgroupfs,
-    /// A node with the built-in runtime whose cgroups are made by systemd.
+    /// A node with the built-in runtime whose cgroups are made by systemd, on the disk that a power cut left.
     BuiltinSystemd,
     /// A node with containerd that creates its cgroups itself.
     ContainerdCgroupfs,
@@ -116,14 +116,14 @@ pub fn run_all(template: &Template, workloads: &[Workload]) -> Result<()> {
 }
 
 fn run(template: &Template, workload: Workload) -> Result<()> {
-    if !matches!(workload, Workload::BuiltinCgroupfs | Workload::RootlessSystemd) {
+    if !matches!(workload, Workload::BuiltinSystemd | Workload::RootlessSystemd) {
         return boot(template, workload.name(), &[]);
     }
     let disk = template.log_directory.join(format!("{}.disk", workload.name()));
     crate::system::run("mkfs.ext4", &["-q", text(&disk)?, "1G"], template.log_directory)?;
     let drive = format!("file={},format=raw,if=none,id=disk", text(&disk)?);
     let devices = ["-drive", &drive, "-device", "nvme,drive=disk,serial=skiff"];
-    if workload == Workload::BuiltinCgroupfs {
+    if workload == Workload::BuiltinSystemd {
         boot(template, "power-cut", &devices)?;
     }
     boot(template, workload.name(), &devices)

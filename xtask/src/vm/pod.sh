@@ -113,7 +113,7 @@ check_builtin_runtime() {
 
 [ "$(pidof systemd)" = 1 ] || [ "$driver" != systemd ]
 mkdir -p $data
-if [ "$1" = builtin-cgroupfs ]; then
+if [ "$1" = builtin-systemd ]; then
   mount -t ext4 $disk $data
 else
   mount -t tmpfs -o size=75% tmpfs $data
@@ -196,7 +196,7 @@ ready pod/limited
 limits
 
 [ "$runtime" != builtin ] || check_builtin_runtime
-if [ "$1" = builtin-cgroupfs ]; then
+if [ "$1" = builtin-systemd ]; then
   step 'a power cut has damaged no image'
   check_images_after_power_cut
 fi

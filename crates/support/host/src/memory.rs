@@ -80,6 +80,9 @@ pub fn release_idle_memory() {
     thread_local!(static DONE: Cell<u32> = const { Cell::new(0) });
     let round = PURGE_ROUND.load(Ordering::Relaxed);
     if DONE.replace(round) != round {
+        // A new helper can inherit the large heap of a worker that has exited. It hardly allocates, and would keep the
+        // next worker from filling that heap's gaps.
+        offload::stop_helper();
         mi_collect(true);
     }
 }
@@ -179,6 +182,21 @@ mod tests {
 
     #[global_allocator]
     static ALLOCATOR: Allocator = Allocator;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_workers_helper_does_not_outlast_a_round() {
+        let find_helper = || {
+            offload::renew_wait_budget();
+            offload::in_place(|| std::thread::current().id())
+        };
+        let worker = tokio::runtime::Handle::current().spawn(async move {
+            let first = find_helper();
+            PURGE_ROUND.fetch_add(1, Ordering::Relaxed);
+            release_idle_memory();
+            assert_ne!(find_helper(), first);
+        });
+        worker.await.expect("a new helper");
+    }
 
     #[test]
     fn only_large_anonymous_mappings_are_arenas() {

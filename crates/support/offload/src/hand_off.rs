@@ -21,14 +21,18 @@ thread_local! {
     pub(crate) static HELD_LOCKS: Cell<usize> = const { Cell::new(0) };
     /// What is left of [`MAX_WAIT`]. Zero on threads that are not known to be workers.
     static WAIT_LEFT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// Without one, as when the process may have no more threads, the worker moves.
-    static HELPER: Option<ThreadPool> =
-        ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "offload".to_owned()).build().ok();
+    /// Started by the first call that needs it.
+    static HELPER: Cell<Option<ThreadPool>> = const { Cell::new(None) };
 }
 
 /// For a runtime's workers to call between tasks. In a runtime without it, every call moves the worker.
 pub fn renew_wait_budget() {
     WAIT_LEFT.set(MAX_WAIT);
+}
+
+/// Lets this thread's helper exit, without waiting for it. The next call starts another.
+pub fn stop_helper() {
+    HELPER.set(None);
 }
 
 /// Runs work that may block. Nested calls cost nothing more, so it pays to wrap a loop over many files.
@@ -55,13 +59,20 @@ pub fn in_place_under_lock<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 /// Not generic, so that it is compiled once.
 #[inline(never)]
 fn run_away_from_worker(work: &mut (dyn FnMut() + Send)) {
-    match runtime_with_workers() {
-        Some(runtime) if !WAIT_LEFT.get().is_zero() => HELPER.with(|helper| match helper {
-            Some(helper) => run_on_helper(helper, &runtime, work),
-            None => hand_off(work),
-        }),
-        _ => hand_off(work),
+    if let Some(runtime) = runtime_with_workers()
+        && !WAIT_LEFT.get().is_zero()
+        && let Some(helper) = HELPER.take().or_else(start_helper)
+    {
+        run_on_helper(&helper, &runtime, work);
+        HELPER.set(Some(helper));
+    } else {
+        hand_off(work);
     }
+}
+
+/// Without one, as when the process may have no more threads, the worker moves.
+fn start_helper() -> Option<ThreadPool> {
+    ThreadPoolBuilder::new().num_threads(1).thread_name(|_| "offload".to_owned()).build().ok()
 }
 
 fn run_on_helper(helper: &ThreadPool, runtime: &Handle, work: &mut (dyn FnMut() + Send)) {

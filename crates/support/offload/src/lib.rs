@@ -15,6 +15,6 @@ mod slow_disk;
 #[cfg(test)]
 mod tests;
 
-pub use hand_off::{in_place, in_place_under_lock, renew_wait_budget};
+pub use hand_off::{in_place, in_place_under_lock, renew_wait_budget, stop_helper};
 pub use locks::{IoMutex, IoMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 pub use path::PathExt;

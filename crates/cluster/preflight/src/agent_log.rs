@@ -70,7 +70,10 @@ impl AgentLog {
     async fn follow(mut self) -> io::Result<()> {
         loop {
             self.watch.changed().await?;
-            for message in self.new_errors()? {
+            // In place, a slow read would move one of the server's workers, which costs memory (ADR 46).
+            let (errors, log) = small_code::spawn_blocking(move || (self.new_errors(), self)).await?;
+            self = log;
+            for message in errors? {
                 tracing::error!(target: "skiff", log = %self.path.display(), "agent: {message}");
             }
         }

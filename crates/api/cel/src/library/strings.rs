@@ -88,9 +88,9 @@ fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         return Ok(Value::Int(offset));
     }
 
-    // cel-go finds nothing from beyond the last character.
+    // cel-go finds nothing from the end either, but stored rules may start there.
     let until = checked_position(offset, usize::MAX)?;
-    if until >= text.chars().count() {
+    if until > text.chars().count() {
         return Ok(Value::Int(-1));
     }
 

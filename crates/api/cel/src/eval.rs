@@ -31,15 +31,35 @@ impl<'a> Activation<'a> for Variables<'a> {
 pub(crate) struct Evaluator<'p, 'a> {
     variables: &'p dyn Activation<'a>,
     locals: Vec<(&'a str, Value<'a>)>,
+    /// By the address of their expression.
+    constants: BTreeMap<*const Expr, Value<'a>>,
     pub meter: Meter<'a>,
 }
 
 impl<'p, 'a> Evaluator<'p, 'a> {
     pub(crate) fn new(variables: &'p dyn Activation<'a>, meter: Meter<'a>) -> Evaluator<'p, 'a> {
-        Evaluator { variables, locals: Vec::new(), meter }
+        Evaluator { variables, locals: Vec::new(), constants: BTreeMap::new(), meter }
     }
 
     pub(crate) fn eval(&mut self, expr: &'a Expr) -> Outcome<'a> {
+        let allocates = matches!(expr.node, Node::List(_) | Node::Map(_) | Node::Literal(Literal::Bytes(_)));
+        if expr.is_constant && allocates { self.eval_constant(expr) } else { self.eval_node(expr) }
+    }
+
+    /// Constants are almost free, so a loop must not be able to fill the memory with copies of one.
+    fn eval_constant(&mut self, expr: &'a Expr) -> Outcome<'a> {
+        let address = std::ptr::from_ref(expr);
+        if let Some(value) = self.constants.get(&address) {
+            self.meter.charge_work(1)?;
+            return Ok(value.clone());
+        }
+
+        let value = self.eval_node(expr)?;
+        self.constants.insert(address, value.clone());
+        Ok(value)
+    }
+
+    fn eval_node(&mut self, expr: &'a Expr) -> Outcome<'a> {
         match &expr.node {
             Node::Literal(literal) => Ok(literal_value(literal)),
             Node::Ident(name) => self.lookup_name(name),
@@ -202,9 +222,10 @@ impl<'p, 'a> Evaluator<'p, 'a> {
         }
     }
 
-    /// Upstream builds a constant list or map once, and for free. Here it is built each time, for at most its usual price.
+    /// Upstream builds a constant list or map once, and for free. Here each evaluation builds it, for at most its usual price.
     fn charge_literal(&mut self, price: u64, values: usize, is_constant: bool) -> Result<(), EvalError> {
         if !is_constant {
+            self.meter.charge_new_list(values)?;
             return self.meter.charge(price);
         }
         self.meter.charge_work((1 + values).min(price as usize * VALUES_PER_UNIT))

@@ -85,7 +85,9 @@ fn hostile_rules_end_early() {
     let long: Vec<String> = (0..2_000).map(|number| format!("aaaaaaaaaaaaaaaa{number:04}")).collect();
     let data = serde_json::json!({"list": long, "text": "a".repeat(100_000), "pattern": "((a{50}){20}b?)*$"});
     let environment = Environment::new().with_type("self", Type::Dyn);
+    let long_literals = format!("self.list.map(a, [a{}]).size() > 0", ", 1".repeat(3_000));
     let rules = [
+        &long_literals,
         "self.list.all(a, self.list.all(b, self.list.all(c, c != '')))",
         "self.list.map(a, self.list.map(b, a + b)).size() > 0",
         "self.text.matches(self.pattern)",
@@ -107,6 +109,14 @@ fn hostile_rules_end_early() {
         let error = evaluation.result.map(|_| ()).map_err(|error| error.to_string());
         assert_eq!(error, Err("operation cancelled: actual cost limit exceeded".to_owned()), "{rule}");
     }
+}
+
+#[test]
+fn a_constant_is_built_once() {
+    let nested = format!("{}1{}", "{1: ".repeat(20), "}".repeat(20));
+    let cost_of =
+        |item: &str| with(&format!("lists.range(1000).map(i, {item}).size()"), |evaluation| evaluation.cost);
+    assert_eq!(cost_of(&nested), cost_of("1"));
 }
 
 #[test]

@@ -8,6 +8,7 @@ use host::cgroup::Limits;
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod, ResourceRequirements};
 use serde::Serialize;
 
+use super::totals::{RESIZABLE_RESOURCES, totals};
 use super::{Action, Inputs, Operation, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{all_containers, init_containers, spec};
 use crate::podspec::{container_limit, pod_limits, quantity};
@@ -41,13 +42,15 @@ pub fn restore_grants(pod: &Pod, runtime: &RuntimePod, worker_state: &WorkerStat
         }
     }
 
-    if let Some(pod_level) = grants.get_mut(POD_LEVEL)
-        && let Some(reported) = pod.status.as_ref().and_then(|status| status.resources.clone())
-    {
-        *pod_level = reported;
-    } else if pod_rules::status::condition(pod, "PodResizePending").is_some() {
-        // The status would have them, unless the pending resize is what adds them.
-        grants.remove(POD_LEVEL);
+    let Some(desired) = grants.remove(POD_LEVEL) else { return grants };
+    let reported = pod.status.as_ref().and_then(|status| status.resources.clone());
+
+    // If the pending resize is what adds pod-level resources, the status has at most the containers' totals.
+    let is_pending = pod_rules::status::condition(pod, "PodResizePending").is_some();
+    let has_only_totals =
+        reported.is_none() || reported == totals(&with_granted_resources(pod, &grants)).resources;
+    if !(is_pending && has_only_totals) {
+        grants.insert(POD_LEVEL.to_owned(), reported.unwrap_or(desired));
     }
     grants
 }
@@ -82,8 +85,6 @@ pub(super) fn actual_resources<'a>(
         _ => instance.resources.as_ref(),
     }
 }
-
-pub(super) const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 #[derive(PartialEq)]
 struct RequestAndLimit {

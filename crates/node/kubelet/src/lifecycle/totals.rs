@@ -8,9 +8,10 @@ use pod_rules::resources::ResourceList;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-use super::resize::RESIZABLE_RESOURCES;
 use crate::pod::{all_containers, init_containers, spec};
 use crate::podspec::container_limit;
+
+pub(super) const RESIZABLE_RESOURCES: [&str; 2] = ["cpu", "memory"];
 
 pub(super) struct Totals {
     /// For `status.allocatedResources`.

@@ -135,7 +135,8 @@ async fn added_pod_level_resources_have_no_effect_until_they_fit() {
     let mut node = Node::new();
     let requesting = |cpu: &str| json!({"resources": {"requests": {"cpu": cpu}}});
     let other = node.named_pod("other", "o", requesting("1500m"), json!({}));
-    let path = node.pod(requesting("100m"), json!({}));
+    let path =
+        node.pod(json!({"resources": {"requests": {"cpu": "100m", "ephemeral-storage": "0"}}}), json!({}));
     node.status(&path, "ready", is_ready).await;
 
     node.update(&path, |pod| pod["spec"]["resources"] = json!({"requests": {"cpu": "1"}}));
@@ -144,6 +145,8 @@ async fn added_pod_level_resources_have_no_effect_until_they_fit() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(node.api.history(&path).iter().all(|pod| pod["status"]["allocatedResources"]["cpu"] != "1"));
     assert!(node.runtime.calls("update").is_empty());
+    // The status still has the containers' totals, which are no pod-level grant.
+    node.status(&path, "totals", |status| status["allocatedResources"]["ephemeral-storage"] == "0").await;
 
     node.api.delete_pod(&other, 1);
     node.status(&path, "granted", |status| status["allocatedResources"]["cpu"] == "1").await;

@@ -81,9 +81,11 @@ END
     --conntrack-max-per-core 0 --conntrack-min 0 --conntrack-tcp-timeout-established 0s --conntrack-tcp-timeout-close-wait 0s
 }
 
-# Stops the machine's Skiff server and agent, and leaves their containerd running.
+# Stops the machine's Skiff server, agent and DNS daemon, and leaves their containerd running.
 stop_skiff() {
   inside pkill --full '^[^ ]+ (agent|server) --data-dir'
   wait_for 30 "the end of Skiff's processes" inside sh -c "! pgrep --full '^[^ ]+ (agent|server) --data-dir'"
+  # The agent would have restarted it. An earlier release has none.
+  inside pkill --full '^[^ ]+ dns-daemon --data-dir' || [ $? = 1 ]
   inside nft flush ruleset
 }

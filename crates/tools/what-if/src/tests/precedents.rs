@@ -76,6 +76,8 @@ fn a_driver_provisions_a_disk_that_attaches_to_one_node() {
     );
 
     let [pvc, pod] = disk("uploads");
+    // Otherwise the scheduler may request a new volume before this one is Available.
+    let pvc = with(pvc, "spec.volumeName", json!("one"));
     let source = json!({"driver": "disks.example.com", "volumeHandle": "1"});
     let spec = json!({"storageClassName": "disks", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "csi": source});
     let app = deployment("web", 1, "1500m", pod);

@@ -3,11 +3,11 @@
 import argparse
 from pathlib import Path
 
-from . import encodings, fleet, growth, operators
+from . import encodings, fleet, growth, informers, operators
 from .cluster import Cluster
 
 parser = argparse.ArgumentParser(prog="python3 -m workloads")
-parser.add_argument("workload", choices=["fleet", "steps", "heartbeats", "rest", "reconnect", "encodings", "growth", "operators"])
+parser.add_argument("workload", choices=["fleet", "steps", "heartbeats", "rest", "reconnect", "encodings", "informers", "growth", "operators"])
 parser.add_argument("--kubeconfig", type=Path, required=True)
 parser.add_argument("--pids", type=int, nargs="+", required=True, help="the processes of the control plane")
 parser.add_argument("--apps", type=int, default=100)
@@ -38,5 +38,7 @@ match flags.workload:
         fleet.reconnect(cluster, flags.since, flags.ready_at, flags.nodes_pid)
     case "encodings":
         encodings.measure(cluster)
+    case "informers":
+        informers.measure(cluster, flags.kubeconfig)
     case "growth":
         growth.measure(cluster)

@@ -78,13 +78,19 @@ pub(crate) async fn write_condition(
     Ok(pod.metadata.resource_version)
 }
 
-/// Sets a victim's `DisruptionTarget` condition and deletes it. A pod that is already deleted or replaced is a success.
+pub(crate) enum Eviction {
+    Deleted,
+    /// Someone else has deleted or replaced the pod.
+    AlreadyGone,
+}
+
+/// Sets a victim's `DisruptionTarget` condition and deletes it.
 pub(crate) async fn evict(
     client: kube::Client,
     victim: &PartialPod,
     scheduler_name: &str,
     now: &Time,
-) -> kube::Result<()> {
+) -> kube::Result<Eviction> {
     let key = ObjectKey::of(victim);
     let uid = &victim.metadata.uid;
     let api: Api<PartialPod> = Api::namespaced(client, &key.namespace);
@@ -97,14 +103,14 @@ pub(crate) async fn evict(
     });
     let patch = Patch::Strategic(json!({"metadata": {"uid": uid}, "status": {"conditions": [condition]}}));
     match api.patch_status(&key.name, &PatchParams::default(), &patch).await {
-        Err(error) if is_outdated(&error) => return Ok(()),
+        Err(error) if is_outdated(&error) => return Ok(Eviction::AlreadyGone),
         Err(error) => return Err(error),
         Ok(_) => {}
     }
 
     let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
     match api.delete(&key.name, &DeleteParams::default().preconditions(preconditions)).await {
-        Err(error) if is_outdated(&error) => Ok(()),
-        deleted => deleted,
+        Err(error) if is_outdated(&error) => Ok(Eviction::AlreadyGone),
+        deleted => deleted.map(|()| Eviction::Deleted),
     }
 }

@@ -15,7 +15,7 @@ use super::runner::Runner;
 use crate::pod_info::PendingPod;
 use crate::preempt::Victim;
 use crate::scheduler::{ConditionWrite, Report, ReportOutcome};
-use crate::writes::{evict, write_condition};
+use crate::writes::{Eviction, evict, write_condition};
 
 /// The panic's own message may quote the objects of other namespaces, so it only goes to the log.
 const PANIC_MESSAGE: &str =
@@ -120,7 +120,10 @@ impl Runner {
                     tracing::debug!(pod = %report.key, %error, "a write for an unscheduled pod failed; retrying");
                     ReportOutcome::Failed
                 }
-                Err(_) => ReportOutcome::Failed,
+                Err(_) => {
+                    tracing::warn!(pod = %report.key, victims = victims.len(), "the writes for an unscheduled pod timed out; retrying");
+                    ReportOutcome::Failed
+                }
             };
             Outcome::Report { report: Box::new(report), outcome }
         });
@@ -173,16 +176,19 @@ fn report_eviction(
     preemptor: &PendingPod,
     victim: &PartialPod,
     node: &str,
-    result: &kube::Result<()>,
+    result: &kube::Result<Eviction>,
 ) {
-    let Err(error) = result else {
-        let note = format!("Preempted by pod {} on node {node}", preemptor.uid());
-        recorder.event(&reference(victim), EventType::Normal, "Preempted", &note);
-        return;
-    };
-
-    // The victim may be in another namespace, so its name and the error only go to the log.
-    tracing::warn!(pod = %ObjectKey::of(victim), %error, "failed to preempt a pod; retrying");
-    let note = format!("failed to preempt a pod on node {node}; the scheduler's log has the details");
-    recorder.event(&reference(&*preemptor.pod), EventType::Warning, "FailedScheduling", &note);
+    match result {
+        Ok(Eviction::Deleted) => {
+            let note = format!("Preempted by pod {} on node {node}", preemptor.uid());
+            recorder.event(&reference(victim), EventType::Normal, "Preempted", &note);
+        }
+        Ok(Eviction::AlreadyGone) => {}
+        Err(error) => {
+            // The victim may be in another namespace, so its name and the error only go to the log.
+            tracing::warn!(pod = %ObjectKey::of(victim), %error, "failed to preempt a pod; retrying");
+            let note = format!("failed to preempt a pod on node {node}; the scheduler's log has the details");
+            recorder.event(&reference(&*preemptor.pod), EventType::Warning, "FailedScheduling", &note);
+        }
+    }
 }

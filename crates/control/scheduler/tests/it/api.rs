@@ -36,6 +36,8 @@ pub struct State {
     pub broken: u32,
     /// How many deletions of pods fail before one works.
     pub refused_deletions: u32,
+    /// Whether another client deletes each pod just before the scheduler does.
+    pub deletions_come_late: bool,
     /// The number of binding requests.
     pub bindings: u32,
 }
@@ -216,6 +218,10 @@ impl State {
 
         let pod = self.pods[name].clone();
         self.delete_pod(name);
+        if self.deletions_come_late {
+            return failure(404, "the pod was not found");
+        }
+
         let response = whole(200, &pod);
         self.deleted_pods.push(pod);
         response

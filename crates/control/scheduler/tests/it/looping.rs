@@ -324,6 +324,20 @@ async fn a_refused_preemption_is_reported_and_retried() {
     running.stop().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_victim_that_is_already_gone_is_not_reported_as_preempted() {
+    let api = Api::default();
+    api.state().deletions_come_late = true;
+    put_node(&api, "n", &json!({}));
+    put_pod(&api, "victim", &with(sized("4", 0), &json!({"spec": {"nodeName": "n"}})));
+    put_pod(&api, "urgent", &sized("4", 10));
+    let running = Running::start(&api);
+
+    api.until("scheduled", |state| state.events.iter().any(|(reason, _)| reason == "Scheduled")).await;
+    assert!(api.state().events.iter().all(|(reason, _)| reason != "Preempted"));
+    running.stop().await;
+}
+
 /// The pod `p`, whose PVC `c` the scheduler promises the PV `v` to. No controller completes the binding.
 async fn waiting_for_its_volume(api: &Api) -> Running {
     put_node(api, "n", &json!({}));

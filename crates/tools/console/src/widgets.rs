@@ -83,7 +83,11 @@ pub fn quotation(text: &str) -> Markup {
 
 /// An object's name. That of a Role, for example, can be a whole sentence, which is then quoted.
 pub fn object_name(name: &str) -> Markup {
-    statement(&why::text!("{}", name))
+    let text = why::text!("{}", name);
+    match text.parts().as_slice() {
+        [(Origin::Own, plain)] => html! { (plain) },
+        _ => statement(&text),
+    }
 }
 
 /// Only a literal at the start of the error is shown as Skiff's own. Formatted text may hold that of others, and is quoted.
@@ -460,6 +464,11 @@ mod tests {
     fn own_words(markup: &Markup) -> String {
         let after_quotation = |part: &'_ str| part.rsplit("</q>").next().unwrap_or_default().to_owned();
         markup.0.split("<q>").map(after_quotation).collect()
+    }
+
+    #[test]
+    fn an_ordinary_name_is_plain_text() {
+        assert_eq!(object_name("checkout").0, "checkout");
     }
 
     #[test]

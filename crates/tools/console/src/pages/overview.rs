@@ -74,7 +74,7 @@ fn problem(view: &View<'_>, explanation: &Explanation) -> Markup {
     // The API server's own problems belong to no stored object.
     let stored = resource.filter(|resource| resource.supports("watch"));
     let link = stored.map(|resource| view.link_to(&ObjectRef::new(&resource, namespace, name)));
-    let name = widgets::statement(&why::text!("{}", name));
+    let name = widgets::object_name(name);
 
     html! {
         article.problem {

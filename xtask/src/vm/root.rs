@@ -86,8 +86,11 @@ impl Root {
     /// Copies a binary, without its debug information, to a path in the VM.
     pub fn stripped(&self, binary: &Path, to: &str) -> Result<()> {
         let target = self.0.join(to);
-        crate::system::run("strip", &["--strip-debug", "-o", text(&target)?, text(binary)?], &self.0)?;
-        self.libraries(binary)
+        // The programs run in another directory.
+        let binary = std::path::absolute(binary)?;
+
+        crate::system::run("strip", &["--strip-debug", "-o", text(&target)?, text(&binary)?], &self.0)?;
+        self.libraries(&binary)
     }
 
     /// The kernel's modules, with the index that `modprobe` reads.
@@ -167,6 +170,16 @@ fn library(line: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_binary_may_have_a_relative_path() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let depth = std::env::current_dir().expect("a working directory").components().count() - 1;
+        let relative = Path::new("src/..").join("../".repeat(depth)).join("bin/true");
+
+        Root(directory.path().to_owned()).stripped(&relative, "true").expect("a copy");
+        assert!(directory.path().join("true").exists());
+    }
 
     #[test]
     fn only_libraries_with_a_path_are_listed() {

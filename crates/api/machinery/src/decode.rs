@@ -17,6 +17,7 @@ use small_code::StableSort;
 use crate::field::{Path, go_quote};
 use crate::schema::{Kind, View};
 use crate::status::ApiError;
+use crate::untrusted_json::{self, ReservedKeyError};
 
 /// The size limit of a request body.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;
@@ -68,6 +69,12 @@ pub enum DecodeError {
     /// Not JSON or not YAML.
     #[error("{0}")]
     Malformed(String),
+}
+
+impl From<ReservedKeyError> for DecodeError {
+    fn from(error: ReservedKeyError) -> DecodeError {
+        DecodeError::Malformed(error.to_string())
+    }
 }
 
 impl From<DecodeError> for ApiError {
@@ -365,6 +372,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
         let first_finding = self.findings.borrow().count();
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
+            untrusted_json::check_key(&key).map_err(de::Error::custom)?;
             let others = fields.len();
             let entry = fields.entry(key);
             let path = self.path.child(entry.key());

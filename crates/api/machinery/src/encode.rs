@@ -12,6 +12,8 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
+use crate::literal_json::{self, LiteralValue};
+
 /// The prefix of every stored object.
 pub const PREFIX: &str = "{\"metadata\":{";
 
@@ -213,7 +215,7 @@ pub fn parse_nested(json: &[u8]) -> serde_json::Result<Value> {
 /// serde_json's depth limit is fixed, so the outer levels are split off and their members parsed separately.
 fn parse_with_extra_levels(json: &[u8], levels: usize) -> serde_json::Result<Value> {
     let member = |raw: &RawValue| parse_with_extra_levels(raw.get().as_bytes(), levels - 1);
-    match (serde_json::from_slice(json), json.first()) {
+    match (literal_json::from_slice(json), json.first()) {
         (Err(_), Some(b'{')) if levels > 0 => {
             let fields: BTreeMap<String, &RawValue> = serde_json::from_slice(json)?;
             fields.into_iter().map(|(key, raw)| Ok((key, member(raw)?))).collect()
@@ -267,7 +269,7 @@ impl<'de> Visitor<'de> for SkipManaged {
                     fields.insert(key, entries.next_value_seed(SkipManaged::Metadata)?);
                 }
                 _ => {
-                    fields.insert(key, entries.next_value()?);
+                    fields.insert(key, entries.next_value::<LiteralValue>()?.0);
                 }
             }
         }

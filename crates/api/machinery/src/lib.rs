@@ -15,6 +15,7 @@ pub mod entropy;
 pub mod field;
 pub mod go_regexp;
 pub mod go_time;
+pub mod literal_json;
 pub mod meta;
 pub mod names;
 pub mod negotiate;
@@ -39,6 +40,7 @@ pub mod timestamp;
 pub mod tunnel;
 pub mod unmarshal;
 pub mod unreadable;
+pub mod untrusted_json;
 pub mod value_ext;
 mod zero_value;
 

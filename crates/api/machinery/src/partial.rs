@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use small_code::StableSort;
 
 use crate::encode::EncodeError;
+use crate::literal_json;
 use crate::scan::{self, Cursor};
 
 /// Decodes a partial object that has at least the values at these JSON pointers.
@@ -16,7 +17,7 @@ pub fn read(stored: &[u8], pointers: &[&str]) -> Result<Value, EncodeError> {
     match read_selected(&mut Cursor::new(stored), pointers) {
         Some(partial) => Ok(partial),
         // Decode everything in the rare case that a pointer passes through a non-object.
-        None => serde_json::from_slice(stored).map_err(|error| EncodeError::NotJson(error.to_string())),
+        None => literal_json::from_slice(stored).map_err(|error| EncodeError::NotJson(error.to_string())),
     }
 }
 
@@ -29,7 +30,7 @@ pub fn write(stored: &[u8], partial: &Value) -> Result<Bytes, EncodeError> {
 
 fn read_selected(cursor: &mut Cursor<'_>, pointers: &[&str]) -> Option<Value> {
     if pointers.contains(&"") {
-        return serde_json::from_slice(cursor.skip()?).ok();
+        return literal_json::from_slice(cursor.skip()?).ok();
     }
 
     let mut fields = Map::new();

@@ -7,7 +7,7 @@ use api_machinery::go_time::GoTime;
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Format, Kind, Presence, View};
 use api_machinery::status::ApiError;
-use api_machinery::timestamp;
+use api_machinery::{timestamp, untrusted_json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value, json};
@@ -190,6 +190,7 @@ fn decode_field(
         Kind::Map(values) => {
             let (key, item) = decode_map_entry(schema.arena.view(*values), wire.bytes()?, state)?;
             if let Value::Object(map) = out.entry(field).or_insert_with(|| json!({})) {
+                untrusted_json::check_key(&key).map_err(DecodeError::from)?;
                 state.memory.borrow_mut().charge_field(&key, map.len())?;
                 map.insert(key, item);
             }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::go_time::GoTime;
+use api_machinery::literal_json;
 use api_machinery::schema::{Format, Kind, View};
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::value_ext::ValueExt;
@@ -40,7 +41,7 @@ pub fn encode_watch_events(lines: &[u8]) -> Bytes {
 }
 
 fn encode_event_line(line: &[u8]) -> Result<Writer, ApiError> {
-    let event: Value = serde_json::from_slice(line)
+    let event: Value = literal_json::from_slice(line)
         .map_err(|error| ApiError::internal(format!("an event is not JSON: {error}")))?;
     encode_watch_event(event["type"].as_str().unwrap_or_default(), &event["object"])
 }

@@ -1,7 +1,7 @@
 //! The flags with which the old cluster runs. k3s records them on its Nodes, and kubeadm has them in its static pods.
 
-use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use api_machinery::{meta, untrusted_json};
 use serde_json::Value;
 
 use crate::copy::Objects;
@@ -87,7 +87,7 @@ pub fn value<'a>(arguments: &'a [Argument], name: &str) -> Option<&'a str> {
 }
 
 fn recorded(node: &Value, annotation: &str) -> Value {
-    serde_json::from_str(meta::annotation(node, annotation).unwrap_or_default()).unwrap_or_default()
+    untrusted_json::from_str(meta::annotation(node, annotation).unwrap_or_default()).unwrap_or_default()
 }
 
 fn parse(words: &[Value]) -> Vec<Argument> {

@@ -2,7 +2,7 @@
 //! hash. No secret is sent before that.
 
 use anyhow::{Context as _, Result, bail};
-use api_machinery::decode;
+use api_machinery::{decode, untrusted_json};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use controllers::bootstrap_tokens::cluster_info::signature;
@@ -132,7 +132,7 @@ async fn try_fetch_cluster_info(
         Err(error) => return Ok(Attempt::NotYet(error.to_string())),
     };
 
-    let info: ConfigMap = serde_json::from_slice(&body).context("cluster-info is not a ConfigMap")?;
+    let info: ConfigMap = untrusted_json::from_slice(&body).context("cluster-info is not a ConfigMap")?;
     let kubeconfig = info.data.as_ref().and_then(|data| data.get("kubeconfig")).cloned();
     Ok(match kubeconfig {
         Some(kubeconfig) => Attempt::Responded { kubeconfig, info },

@@ -10,6 +10,7 @@ use api_client::kubeconfig::Endpoint;
 use api_client::options::BaseContext;
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal::escape;
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use http::StatusCode;
 use http_body_util::{BodyExt as _, Limited};
@@ -105,7 +106,7 @@ impl Session {
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
         let body = body.map_err(|error| anyhow!("cannot read the response: {error}"))?.to_bytes();
-        Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
+        Ok((status, untrusted_json::from_slice(&body).unwrap_or_default()))
     }
 
     fn verify_response(&self, nonce: &str, status: StatusCode, mut response: Value) -> Result<Value> {

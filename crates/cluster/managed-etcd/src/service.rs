@@ -10,6 +10,7 @@ use anyhow::{Result, bail};
 use api_client::Api;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
+use api_machinery::untrusted_json;
 use apiserver::join::JoinHandler;
 use futures::future::BoxFuture;
 use join::authority::AUTHORITIES;
@@ -107,7 +108,7 @@ impl JoinService {
 
     fn authenticate(&self, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
         let trust = self.trust();
-        if let Ok(request) = serde_json::from_slice::<Request>(body)
+        if let Ok(request) = untrusted_json::from_slice::<Request>(body)
             && let Some(key) =
                 trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))
         {

@@ -2,6 +2,7 @@
 //!
 //! Restoring such a field starts a fight: an autoscaler's replicas or an injected CA bundle would flip every few seconds.
 
+use api_machinery::untrusted_json;
 use serde_json::Value;
 
 use crate::api::{FIELD_MANAGER, ManagedFields};
@@ -77,7 +78,7 @@ fn remove_taken(value: &mut Value, theirs: &Value, own: &Value, is_selected: fn(
 
 /// The item of a list that has these merge keys. A key that the manifest leaves to its default, such as a port's protocol, matches.
 fn list_item<'a>(list: &'a mut Value, keys: &str) -> Option<&'a mut Value> {
-    let keys: serde_json::Map<String, Value> = serde_json::from_str(keys).ok()?;
+    let keys: serde_json::Map<String, Value> = untrusted_json::from_str(keys).ok()?;
     let has_keys = |item: &Value| keys.iter().all(|(name, key)| item.get(name).is_none_or(|own| own == key));
     list.as_array_mut()?.iter_mut().find(|item| has_keys(item))
 }

@@ -4,6 +4,7 @@
 
 use api_client::api::Decode;
 use api_client::path;
+use api_machinery::untrusted_json;
 use k8s_openapi::api::autoscaling::v1::Scale;
 use kube::api::PostParams;
 use kube::core::Request;
@@ -85,7 +86,7 @@ fn version_path(api_version: &str) -> Result<String, ScaleError> {
 pub(crate) async fn get_json<T: DeserializeOwned>(client: &kube::Client, path: String) -> kube::Result<T> {
     let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
     let text = client.request_text(request).await?;
-    serde_json::from_str(&text).map_err(kube::Error::SerdeError)
+    untrusted_json::from_str(&text).map_err(kube::Error::SerdeError)
 }
 
 /// A group or version that is not served has an empty document.

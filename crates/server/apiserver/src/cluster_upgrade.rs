@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use api_client::tunnel::MAX_REQUEST_BYTES;
 use api_machinery::status::ApiError;
+use api_machinery::untrusted_json;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use http::header::{CONTENT_TYPE, HeaderValue};
@@ -74,7 +75,7 @@ async fn call_agent(routes: &Routes, node: &str, operation: &str, body: Bytes) -
     // The node's own code is not passed on: a 401, say, would be taken for the server's.
     let text = String::from_utf8_lossy(response.body()).into_owned();
     match response.status() {
-        StatusCode::OK => serde_json::from_str(&text)
+        StatusCode::OK => untrusted_json::from_str(&text)
             .map_err(|error| ApiError::bad_request(format!("invalid response from the node: {error}"))),
         // Versions up to 0.2.0 serve only CONNECT.
         StatusCode::METHOD_NOT_ALLOWED => Err(ApiError::no_such_path()),

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::decode::json;
-use api_machinery::encode;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
+use api_machinery::{encode, literal_json};
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -224,7 +224,7 @@ fn rename_field(fields: &mut Map<String, Value>, old_name: &str, new_name: &str)
 }
 
 fn translate_custom_resource(bytes: &[u8]) -> Option<Bytes> {
-    let object: Value = serde_json::from_slice(bytes).ok()?;
+    let object: Value = literal_json::from_slice(bytes).ok()?;
     encode::stored(&object).ok()
 }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use api_machinery::untrusted_json;
 use bytes::Bytes;
 use http_client::{CallError, Webhook};
 use offload::Mutex;
@@ -138,7 +139,7 @@ fn is_transient(error: &CallError) -> bool {
 /// The `status` of a response, which is null if there is none.
 fn parse_status(response: &[u8], kind: &str) -> Result<Value, ReviewError> {
     let malformed = |why: &str| ReviewError::Malformed(why.to_owned());
-    let review = serde_json::from_slice(response).map_err(|_| malformed("the body is not JSON"))?;
+    let review = untrusted_json::from_slice(response).map_err(|_| malformed("the body is not JSON"))?;
     let Value::Object(mut review) = review else { return Err(malformed("the body is not a JSON object")) };
     if review.get("kind").is_some_and(|found| found != kind && found != "") {
         return Err(malformed(&format!("the kind is not {kind}")));

@@ -10,6 +10,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 pub use api_decode::{Decode, decode_pod_strictly};
+use api_machinery::literal_json;
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
@@ -126,7 +127,7 @@ fn encode<T: Serialize>(object: &T) -> Result<Vec<u8>> {
 
 /// `serde_json::to_value` by way of text, because that would compile a second encoder for the type and all its parts.
 pub fn to_json_value(object: &impl Serialize) -> serde_json::Result<serde_json::Value> {
-    serde_json::from_slice(&serde_json::to_vec(object)?)
+    literal_json::from_slice(&serde_json::to_vec(object)?)
 }
 
 pub(crate) fn map_build_error(

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use api_machinery::go_time::LAST_TIMESTAMP;
-use api_machinery::{clock, timestamp};
+use api_machinery::{clock, timestamp, untrusted_json};
 use serde::de::Error as _;
 use serde_json::{Map, Value};
 
@@ -49,8 +49,8 @@ fn saturate_times(json: &str, error: &serde_json::Error) -> Option<String> {
     }
 
     // The error has a position but no path. A copy without that value shows the path.
-    let mut object: Value = serde_json::from_str(json).ok()?;
-    let marked: Value = serde_json::from_str(&format!("{before}null{unread}")).ok()?;
+    let mut object: Value = untrusted_json::from_str(json).ok()?;
+    let marked: Value = untrusted_json::from_str(&format!("{before}null{unread}")).ok()?;
     let mut path = Vec::new();
     find_difference(&marked, &object, &mut path);
 
@@ -102,7 +102,7 @@ fn saturate_field(value: &mut Value, path: &[&str]) {
 /// The object with missing condition times set, and without the `apiVersion` and `kind` of PVC templates, which Go
 /// ignores. `None` if that changes nothing.
 fn adapt_for_decoding(json: &str) -> Option<String> {
-    let mut object: Value = serde_json::from_str(json).ok()?;
+    let mut object: Value = untrusted_json::from_str(json).ok()?;
     let mut changed = false;
 
     for condition in items_mut(&mut object, "/status/conditions") {

@@ -6,8 +6,8 @@
 use std::io::Read;
 
 use anyhow::{Context as _, Result, ensure};
-use api_machinery::decode;
 use api_machinery::value_ext::ValueExt;
+use api_machinery::{decode, untrusted_json};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use flate2::read::GzDecoder;
@@ -70,7 +70,7 @@ fn decode_release(encoded: &str) -> Result<Release> {
     ensure!(json.len() as u64 <= MAX_RELEASE_BYTES, "the release is larger than 32 MiB");
 
     // The parser's error could quote a password.
-    serde_json::from_slice(&json).ok().context("it is not in Helm's format")
+    untrusted_json::from_slice(&json).ok().context("it is not in Helm's format")
 }
 
 /// What lists show of a revision.

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::path::escape;
-use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use api_machinery::{meta, untrusted_json};
 use futures::{FutureExt as _, StreamExt as _};
 use kube::Client;
 use serde_json::Value;
@@ -67,7 +67,7 @@ async fn read_sockets(client: &Client, namespaces: &[String], precedents: &mut P
 
     let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);
     while let Some((workload, response)) = responses.next().await {
-        if let Some(Ok(mut list)) = response.map(|text| serde_json::from_str::<Value>(&text))
+        if let Some(Ok(mut list)) = response.map(|text| untrusted_json::from_str::<Value>(&text))
             && list["kind"] == "ListeningSockets"
         {
             precedents.sockets.insert(workload, list["items"].take());

@@ -1,5 +1,6 @@
 //! Explains why a container's image cannot be pulled.
 
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
@@ -143,7 +144,7 @@ fn lacks_registry<'a>(secret: &Value, image: &'a str) -> Option<&'a str> {
         return None;
     }
 
-    let config: Value = serde_json::from_slice(&file).ok()?;
+    let config: Value = untrusted_json::from_slice(&file).ok()?;
     let is_covered =
         config["auths"].as_object()?.keys().any(|host| host.contains(registry) || host.contains('*'));
     if is_covered { None } else { Some(registry) }

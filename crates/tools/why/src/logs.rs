@@ -1,5 +1,7 @@
 //! Reads the end of a container's log, and finds the line that matters.
 
+use api_machinery::untrusted_json;
+
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::subject::ContainerSubject;
@@ -168,8 +170,9 @@ impl Log {
     pub fn quote(&self) -> Option<Cause> {
         let line = self.key_line()?;
         // Of a Status of the API server, only the message matters.
-        let status =
-            serde_json::from_str::<serde_json::Value>(line).ok().filter(|parsed| parsed["kind"] == "Status");
+        let status = untrusted_json::from_str::<serde_json::Value>(line)
+            .ok()
+            .filter(|parsed| parsed["kind"] == "Status");
         let line = status.as_ref().and_then(|status| status["message"].as_str()).unwrap_or(line);
 
         let start: String = line.chars().take(MAX_QUOTED_CHARACTERS).collect();

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -61,7 +62,7 @@ pub fn listening(pod: &PodSubject<'_>) -> Option<Vec<(IpAddr, Port)>> {
     let container = pod.spec().str_at("/containers/0/name");
     let request =
         Request::log(pod.namespace(), pod.name(), container)?.with("sockets", "true").with("tailLines", "0");
-    let list: Value = serde_json::from_str(pod.snapshot.evidence.get(request)?.as_str()?).ok()?;
+    let list: Value = untrusted_json::from_str(pod.snapshot.evidence.get(request)?.as_str()?).ok()?;
     if list["kind"] != "ListeningSockets" {
         return None;
     }

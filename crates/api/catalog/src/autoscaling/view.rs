@@ -2,6 +2,7 @@
 //! fields in annotations. As upstream does, a malformed annotation is dropped.
 
 use api_machinery::resource::ViewOf;
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 
@@ -130,7 +131,7 @@ fn metrics_to_v2(metrics: &Value, role: MetricRole) -> Vec<Value> {
 fn take_annotation(autoscaler: &mut Value, key: &str) -> Option<Value> {
     let annotations = at_mut(autoscaler, &["metadata", "annotations"])?;
     let annotation = remove(annotations, key)?;
-    serde_json::from_str(annotation.as_str()?).ok()
+    untrusted_json::from_str(annotation.as_str()?).ok()
 }
 
 /// The behavior annotation uses Go's capitalized field names.

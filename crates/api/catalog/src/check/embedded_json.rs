@@ -1,6 +1,7 @@
 //! JSON inside a string, such as an annotation or a Secret's data, with the errors of Go's `encoding/json`.
 
 use api_machinery::unmarshal::json_type_name;
+use api_machinery::untrusted_json;
 use serde_json::{Map, Value};
 
 /// The nesting limit of `serde_json`.
@@ -77,7 +78,7 @@ fn wrong_type(value: &Value, go_type: &str) -> JsonError {
 }
 
 fn parse(bytes: &[u8]) -> Result<Value, JsonError> {
-    serde_json::from_slice(bytes).map_err(|_| {
+    untrusted_json::from_slice(bytes).map_err(|_| {
         // Go's scanner appends a space to its input, and names that space in the error for an unfinished number or literal.
         let padded = [bytes, b" ".as_slice()].concat();
         // Well-formed JSON can still have invalid Unicode or a number out of range.

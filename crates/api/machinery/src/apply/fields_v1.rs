@@ -8,6 +8,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value};
 
 use super::set::{FieldSet, PathElement, sort_and_merge};
+use crate::untrusted_json;
 
 /// An invalid `FieldsV1` value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -57,10 +58,11 @@ pub(super) fn parse_path_element(step: &str) -> Result<Option<PathElement<'_>>, 
         b'f' => PathElement::Field(Cow::Borrowed(rest)),
         b'i' => PathElement::Index(rest.parse().map_err(|error: std::num::ParseIntError| bad_value(&error))?),
         b'v' => {
-            PathElement::Value(Cow::Owned(serde_json::from_str(rest).map_err(|error| bad_value(&error))?))
+            PathElement::Value(Cow::Owned(untrusted_json::from_str(rest).map_err(|error| bad_value(&error))?))
         }
         b'k' => {
-            let fields: Map<String, Value> = serde_json::from_str(rest).map_err(|error| bad_value(&error))?;
+            let fields: Map<String, Value> =
+                untrusted_json::from_str(rest).map_err(|error| bad_value(&error))?;
             let pairs = fields.into_iter().map(|(name, value)| (Cow::Owned(name), Cow::Owned(value)));
             PathElement::Key(pairs.collect())
         }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::set::FieldSet;
 use super::typed::{applied_field_set, difference};
 use super::{WriteAttributes, check};
-use crate::meta;
+use crate::{meta, untrusted_json};
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const KUBECTL: &str = "kubectl";
@@ -18,7 +18,7 @@ pub(super) fn read_annotation(live: Option<&Value>, write: &WriteAttributes<'_>)
         return None;
     }
 
-    let applied: Value = serde_json::from_str(meta::annotation(live?, ANNOTATION)?).ok()?;
+    let applied: Value = untrusted_json::from_str(meta::annotation(live?, ANNOTATION)?).ok()?;
     let fits = meta::api_version(&applied) == write.api_version
         && check::schema_violations(&applied, write.schema).is_none();
     fits.then_some(applied)

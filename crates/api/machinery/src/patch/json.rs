@@ -12,6 +12,7 @@ use crate::decode::{self, MAX_BYTES, MAX_DEPTH};
 use crate::field::go_quote;
 use crate::schema::{Arena, Field, Kind, Node, SchemaRef};
 use crate::status::{ApiError, Cause, Reason};
+use crate::untrusted_json;
 
 /// The limit on operations in one patch.
 pub const MAX_OPERATIONS: usize = 10_000;
@@ -132,7 +133,12 @@ impl Patch {
             )));
         }
 
-        let operations = operations.into_iter().map(Operation::parse).collect::<Result<_, _>>()?;
+        let operations: Vec<Operation> =
+            operations.into_iter().map(Operation::parse).collect::<Result<_, _>>()?;
+        for key in operations.iter().filter_map(Operation::written_key) {
+            untrusted_json::check_key(key).map_err(decode::DecodeError::from)?;
+        }
+
         let findings = decoded.findings.iter().map(|finding| format!("json patch {finding}"));
         Ok((Patch(operations), findings.collect()))
     }
@@ -175,6 +181,15 @@ impl Patch {
 }
 
 impl Operation {
+    fn written_key(&self) -> Option<&String> {
+        match self {
+            Self::Add(to, _) | Self::Replace(to, _) | Self::Move { to, .. } | Self::Copy { to, .. } => {
+                to.steps.last()
+            }
+            Self::Remove(_) | Self::Test(..) => None,
+        }
+    }
+
     fn parse(operation: Value) -> Result<Operation, ApiError> {
         let Value::Object(mut fields) = operation else {
             return Err(decoding_error("an operation is an object"));

@@ -8,7 +8,7 @@ use small_code::StableSort;
 
 use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
 use crate::scan::{self, Cursor};
-use crate::{encode, meta, reprint};
+use crate::{encode, literal_json, meta, reprint};
 
 /// A tree of selected fields. The selection of a list applies to each of its items.
 #[derive(Debug, Default)]
@@ -55,7 +55,7 @@ impl FieldSelection {
                 })?;
                 Some(Value::Array(items))
             }
-            _ => serde_json::from_slice(cursor.skip()?).ok(),
+            _ => literal_json::from_slice(cursor.skip()?).ok(),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Decides which legacy tokens are unused. Pure.
 
+use api_machinery::untrusted_json;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::{SignedDuration, Timestamp};
@@ -27,7 +28,7 @@ pub(super) fn holds_legacy_token(secret: &Secret) -> bool {
 fn token_claims(secret: &Secret) -> Option<Value> {
     let token = secret.data.as_ref()?.get("token")?;
     let payload = token.0.split(|byte| *byte == b'.').nth(1)?;
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
+    untrusted_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()
 }
 
 /// What is due for a token, unless a pod uses it. `cutoff` is one clean-up period ago.

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use api_machinery::untrusted_json;
 use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use cri::messages::AuthConfig;
@@ -90,7 +91,7 @@ impl NodeDockerConfig {
 }
 
 fn parse_credentials(bytes: &[u8], format: Format, repository: &str) -> serde_json::Result<Vec<AuthConfig>> {
-    let parsed: Value = serde_json::from_slice(bytes)?;
+    let parsed: Value = untrusted_json::from_slice(bytes)?;
     let registries = match format {
         Format::ConfigJson => field_ignoring_case(&parsed, "auths"),
         Format::Legacy => Some(&parsed),

@@ -5,6 +5,7 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow};
+use api_machinery::untrusted_json;
 use offload::fs::File;
 use serde_json::Value;
 
@@ -45,7 +46,7 @@ fn read_tar(input: impl Read) -> Result<BTreeSet<String>> {
 
 fn read_json(entry: impl Read) -> Result<Value> {
     let text = io::read_to_string(entry.take(MAX_INDEX_BYTES))?;
-    serde_json::from_str(&text).context("its list of images is damaged or larger than 4 MiB")
+    untrusted_json::from_str(&text).context("its list of images is damaged or larger than 4 MiB")
 }
 
 fn names_in_manifest(manifest: &Value) -> BTreeSet<String> {

@@ -8,6 +8,7 @@ mod transport;
 
 use std::time::Duration;
 
+use api_machinery::untrusted_json;
 use bytes::Bytes;
 use cri::messages::AuthConfig;
 use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, RANGE, WWW_AUTHENTICATE};
@@ -236,7 +237,7 @@ impl<'a> Repository<'a> {
 
         let body = response.require_success().await?.read_body(MAX_TOKEN_RESPONSE_BYTES).await?;
         // A decoding error could quote the token.
-        let body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
+        let body: serde_json::Value = untrusted_json::from_slice(&body).unwrap_or_default();
         let token = ["access_token", "token"]
             .iter()
             .filter_map(|key| body[*key].as_str())

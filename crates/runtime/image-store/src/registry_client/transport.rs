@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use api_machinery::untrusted_json;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, LOCATION};
 use http::{HeaderMap, Request, StatusCode, Uri};
@@ -321,7 +322,7 @@ impl Response {
 
 /// Only a registry's error format is quoted, so that a pod's events cannot show what other servers tell the node.
 fn registry_message(body: &[u8]) -> Option<String> {
-    let body: serde_json::Value = serde_json::from_slice(body).ok()?;
+    let body: serde_json::Value = untrusted_json::from_slice(body).ok()?;
     Some(format!("{:.300}", body.pointer("/errors/0/message")?.as_str()?))
 }
 

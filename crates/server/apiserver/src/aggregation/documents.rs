@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
@@ -22,7 +23,7 @@ pub async fn fetch_all(
     remote: &RemoteApiService,
     resource_list: Bytes,
 ) -> BackendDiscovery {
-    let list: Value = serde_json::from_slice(&resource_list).unwrap_or_default();
+    let list: Value = untrusted_json::from_slice(&resource_list).unwrap_or_default();
     // It holds a share of the budget that the other responses need.
     drop(resource_list);
     let mut state = remote.discovery_state();
@@ -54,7 +55,7 @@ pub async fn fetch_all(
 
 /// A document that a backend need not have.
 async fn fetch(client: &BackendClient, remote: &RemoteApiService, path: &str) -> Option<Value> {
-    let document = remote.get(client, path).await.and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+    let document = remote.get(client, path).await.and_then(|bytes| Ok(untrusted_json::from_slice(&bytes)?));
     if let Err(error) = &document {
         tracing::debug!(
             name = &*remote.name,
@@ -296,7 +297,7 @@ pub fn merge_openapi_v2(all: &[Arc<RemoteApiService>]) -> serde_json::Result<Val
     let mut merged = json!({"paths": {}, "definitions": {}});
     for remote in all {
         if let Some(text) = remote.discovery_state().openapi_v2 {
-            merge_part(&mut merged, extract_part(remote, &serde_json::from_slice(&text)?));
+            merge_part(&mut merged, extract_part(remote, &untrusted_json::from_slice(&text)?));
         }
     }
     Ok(merged)

@@ -1,5 +1,6 @@
 //! Converts the OpenAPI v2 document of an aggregated API server that has no v3 document, which `kubectl explain` needs. Pure.
 
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Map, Value, json};
 
@@ -10,7 +11,7 @@ const MAX_MEDIA_TYPES: usize = 8;
 
 /// The v3 form of the paths and definitions in `v2`, which is a JSON object.
 pub fn convert_openapi_v2(v2: &[u8], version: &str) -> serde_json::Result<String> {
-    let mut v2: Value = serde_json::from_slice(v2)?;
+    let mut v2: Value = untrusted_json::from_slice(v2)?;
     rewrite_references(&mut v2, &|name| format!("#/components/schemas/{name}"));
 
     for item in child_objects(&mut v2["paths"]) {

@@ -8,6 +8,7 @@ use api_machinery::field::{Errors, FieldError};
 use api_machinery::schema::View;
 use api_machinery::status::ApiError;
 use api_machinery::structural::{self, Checks};
+use api_machinery::untrusted_json::{ReservedKeyError, has_reserved_key};
 use api_machinery::{meta, timestamp};
 use serde_json::Value;
 
@@ -51,7 +52,7 @@ fn type_errors(object: &Value, schema: View<'_>) -> Vec<FieldError> {
     errors.into_vec()
 }
 
-/// Checks the size and depth of an encoded object. `old` is empty for a new object.
+/// Checks the size, depth and keys of an encoded object. `old` is empty for a new object.
 pub fn check_limits(new: &[u8], old: &[u8]) -> Result<(), ApiError> {
     if new.len() > MAX_STORED_BYTES.max(old.len()) {
         return Err(ApiError::too_large(format_args!(
@@ -62,6 +63,9 @@ pub fn check_limits(new: &[u8], old: &[u8]) -> Result<(), ApiError> {
         return Err(ApiError::bad_request(format!(
             "exceeded max depth: with its defaults and managedFields the object has more than {MAX_DEPTH} levels"
         )));
+    }
+    if has_reserved_key(new) && !has_reserved_key(old) {
+        return Err(ApiError::bad_request(ReservedKeyError.to_string()));
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::entropy::Entropy;
+use api_machinery::untrusted_json;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jiff::Timestamp;
@@ -179,7 +180,7 @@ impl TokenKeys {
     /// Whether a token was signed with the second key, going by its header.
     pub fn is_of_other_key(&self, token: &str) -> bool {
         let header = URL_SAFE_NO_PAD.decode(token.split('.').next().unwrap_or_default()).unwrap_or_default();
-        let header = serde_json::from_slice::<Header>(&header);
+        let header = untrusted_json::from_slice::<Header>(&header);
         header.is_ok_and(|header| self.get().verifiers[1..].iter().any(|other| other.kid == header.kid))
     }
 
@@ -275,7 +276,7 @@ impl Tokens {
             return None;
         }
         let mut parts = token.split('.').map_while(|part| URL_SAFE_NO_PAD.decode(part).ok());
-        let header: Header = serde_json::from_slice(&parts.next()?).ok()?;
+        let header: Header = untrusted_json::from_slice(&parts.next()?).ok()?;
         Claims::read(&parts.next()?, &self.issuers, &self.audiences)?;
         Some(header.kid)
     }
@@ -432,7 +433,7 @@ impl Tokens {
     fn verify_signature(&self, keys: &KeySet, token: &str) -> Option<Claims> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
-        let header: Header = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
+        let header: Header = untrusted_json::from_slice(&URL_SAFE_NO_PAD.decode(header).ok()?).ok()?;
         // RFC 7515: a token with critical extensions that the verifier does not implement is invalid.
         if header.crit.is_some() {
             return None;

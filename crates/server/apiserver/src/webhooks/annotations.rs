@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::names::is_qualified_name;
+use api_machinery::untrusted_json;
 use audit::Level;
 use cel::policy::FailedValidation;
 use serde_json::{Value, json};
@@ -44,7 +45,7 @@ impl Invocation<'_> {
     pub fn patched(self, patch: &[u8]) {
         telemetry::audit(Level::Request, |record| {
             // It is empty if the webhook sent no operations.
-            if let Ok(patch) = serde_json::from_slice::<Value>(patch) {
+            if let Ok(patch) = untrusted_json::from_slice::<Value>(patch) {
                 record.annotate(
                     &self.key("patch"),
                     self.value(&format!(r#""patch":{patch},"patchType":"JSONPatch""#)),

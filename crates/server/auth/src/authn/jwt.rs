@@ -1,6 +1,7 @@
 //! Parses JSON Web Tokens and key sets, and verifies signatures. Pure.
 
 use anyhow::{Context as _, Result, bail};
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -153,7 +154,7 @@ impl Jwt<'_> {
 
 fn decode_object(part: &str) -> Option<Value> {
     let json = URL_SAFE_NO_PAD.decode(part).ok()?;
-    serde_json::from_slice(&json).ok().filter(Value::is_object)
+    untrusted_json::from_slice(&json).ok().filter(Value::is_object)
 }
 
 fn saturating_timestamp(seconds: f64) -> Timestamp {

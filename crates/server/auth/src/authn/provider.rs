@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
+use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION, LOCATION};
@@ -234,7 +235,7 @@ impl Shared {
             None => self.discover().await?,
         };
         let document = self.get(&jwks_uri, "").await?;
-        let set = serde_json::from_slice(&document).unwrap_or_default();
+        let set = untrusted_json::from_slice(&document).unwrap_or_default();
         let keys = Key::from_key_set(&set)
             .context("oidc: failed to decode keys: the document is not a JSON Web Key Set")?;
         Ok(KeySet { jwks_uri, keys, hash: hash_label(&document) })
@@ -248,7 +249,7 @@ impl Shared {
         let url = if discovery_url.is_empty() { &well_known } else { discovery_url };
         let body = self.get(url, "").await?;
         let document: Value =
-            serde_json::from_slice(&body).context("oidc: failed to decode provider discovery object")?;
+            untrusted_json::from_slice(&body).context("oidc: failed to decode provider discovery object")?;
 
         let found = document["issuer"].str_or_empty();
         if found != issuer {

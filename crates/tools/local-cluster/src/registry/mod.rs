@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use api_machinery::entropy::Entropy;
+use api_machinery::untrusted_json;
 use futures::{FutureExt, TryStreamExt};
 use http::header::{CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HOST, LOCATION, ORIGIN, RANGE};
 use http::{HeaderName, StatusCode};
@@ -245,7 +246,7 @@ async fn put_manifest(
     let id = begin_upload(storage)?;
     append_body(storage, &id, request, MAX_MANIFEST_BYTES).await?;
     let digest = storage.commit(&id, reference.contains(':').then_some(reference)).await?;
-    let manifest: Value = serde_json::from_slice(&std::fs::read(storage.blob(&digest)?)?)
+    let manifest: Value = untrusted_json::from_slice(&std::fs::read(storage.blob(&digest)?)?)
         .map_err(|error| invalid(format!("the manifest is not JSON: {error}")))?;
 
     // A tag must not move to an image that cannot be pulled.

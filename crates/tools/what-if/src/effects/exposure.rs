@@ -1,7 +1,7 @@
 //! Addresses, ports and routes that work today and are taken away. `why` cannot see these, since it explains what exists.
 
-use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use api_machinery::{meta, untrusted_json};
 use import::copy::Objects;
 use serde_json::Value;
 use why::{Text, ingress_backends, ingress_class, text};
@@ -84,7 +84,8 @@ pub fn callers(objects: &Objects) -> Vec<Caller> {
     let isolated = objects.entries(CRDS).chain(objects.entries("apiservices.apiregistration.k8s.io"));
     for (_, stored) in isolated.filter(|(_, stored)| mentions(stored, BACKEND)) {
         let object = Objects::decode(stored);
-        if let Some(Ok(reference)) = meta::annotation(&object, BACKEND).map(serde_json::from_str::<Value>) {
+        if let Some(Ok(reference)) = meta::annotation(&object, BACKEND).map(untrusted_json::from_str::<Value>)
+        {
             add(&object, &reference);
         }
     }

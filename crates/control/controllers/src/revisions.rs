@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use api_client::api::{Decode, Object};
+use api_client::api::{Decode, Object, to_json_value};
 use api_client::informer::Informer;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::selector::LabelSelector;
@@ -29,7 +29,7 @@ pub(crate) const REVISION_LABEL: &str = "controller-revision-hash";
 
 /// A template as a revision holds it: a patch of its owner.
 fn template_patch(template: &PodTemplateSpec) -> Value {
-    let mut template = serde_json::to_value(template).expect("a typed object is always JSON");
+    let mut template = to_json_value(template).expect("a typed object is always JSON");
     template["$patch"] = "replace".into();
     json!({"spec": {"template": template}})
 }

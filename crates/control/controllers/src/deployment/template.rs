@@ -8,6 +8,7 @@ use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::sync::{Arc, LazyLock};
 
+use api_client::api::to_json_value;
 use api_machinery::normalize;
 use api_machinery::resource::Resource;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet, ReplicaSetSpec};
@@ -38,7 +39,7 @@ fn without_hash_label(template: &PodTemplateSpec) -> Value {
     if let Some(labels) = template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
         labels.remove(HASH_LABEL);
     }
-    serde_json::to_value(template).expect("a typed object is always JSON")
+    to_json_value(&template).expect("a typed object is always JSON")
 }
 
 /// The template as the API server would store it now. An earlier release stored zero values, and they stay in a ReplicaSet

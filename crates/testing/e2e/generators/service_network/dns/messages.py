@@ -111,7 +111,7 @@ def decode_response(message: bytes) -> Response:
                 code, dnssec_ok = code | ttl >> 24 << 4, bool(ttl & DNSSEC_OK)
                 continue
             # Skiff caches the upstream server's records, so their TTL of 300 s counts down from 30 s.
-            if ttl <= 30 and (owner == "." or "example" in owner.lower().split(".")):
+            if ttl <= 30 and (owner == "" or "example" in owner.lower().split(".")):
                 ttl = 300
             section.append(Record(owner, record_type, ttl, decode_data(record_type, message, offset - length, offset)))
     return Response(CODES[code], flags, len(message), question, dnssec_ok, sections[0], sections[1], sections[2])

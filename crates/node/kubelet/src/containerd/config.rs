@@ -70,6 +70,11 @@ impl Layout {
         self.directory.join("state/io.containerd.grpc.v1.cri/netns")
     }
 
+    /// The OCI bundle of a container, which exists as long as its task.
+    pub fn bundle(&self, id: &str) -> PathBuf {
+        self.directory.join("state/io.containerd.runtime.v2.task/k8s.io").join(id)
+    }
+
     /// The data directory of the `host-local` IPAM plugin.
     #[must_use]
     pub fn ipam_dir(&self) -> PathBuf {

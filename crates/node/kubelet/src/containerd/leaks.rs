@@ -1,12 +1,13 @@
 //! Cleans up what containerd leaks. If the kubelet or containerd exits during RunPodSandbox, containerd forgets the
 //! sandbox's shim, which would run until reboot (containerd issues 6860 and 12344), its network namespace and its IP
-//! address.
+//! address. During StartContainer, it can forget a process that runc has created, which keeps the pod's cgroup busy.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use cri::messages::{GetContainerRequest, ListPodSandboxRequest};
 use host::process::{self, Identity};
+use offload::PathExt;
 use tracing::{debug, warn};
 
 use super::Containerd;
@@ -15,6 +16,8 @@ use crate::runtime_daemon::DaemonError;
 
 /// The CRI's namespace in containerd.
 const NAMESPACE: &str = "k8s.io";
+/// The hexadecimal digits of a container's ID.
+const ID_LENGTH: usize = 64;
 /// The interval between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a network namespace must stay unused. Between creating one and calling a CNI plugin, a runtime only records it.
@@ -23,14 +26,14 @@ const NETWORK_GRACE_PERIOD: Duration = Duration::from_secs(10);
 impl Containerd {
     /// Checks for leaks periodically, until it is dropped.
     pub async fn clean_up_leaks(&self) {
-        tokio::join!(self.keep_killing_shims(), self.keep_releasing_networks());
+        tokio::join!(self.keep_killing_processes(), self.keep_releasing_networks());
     }
 
-    async fn keep_killing_shims(&self) {
+    async fn keep_killing_processes(&self) {
         loop {
-            if let Err(error) = self.kill_leaked_shims().await {
+            if let Err(error) = self.kill_leaked_processes().await {
                 // containerd is most likely restarting.
-                debug!(%error, "failed to check for leaked containerd shims");
+                debug!(%error, "failed to check for processes that containerd leaked");
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -72,8 +75,8 @@ impl Containerd {
         Ok(small_code::spawn_blocking(move || SandboxNetworks::read_older_than(&layout, started)).await??)
     }
 
-    /// Kills the shims of containers that containerd does not know, and returns their IDs.
-    pub async fn kill_leaked_shims(&self) -> Result<Vec<String>, DaemonError> {
+    /// Kills the shims and unstarted processes of containers that containerd does not know, and returns their IDs.
+    pub async fn kill_leaked_processes(&self) -> Result<Vec<String>, DaemonError> {
         let socket = &self.layout.socket;
         let client = cri::Client::new(socket);
         let fail = |cause| DaemonError::File { path: "/proc".into(), cause };
@@ -82,8 +85,13 @@ impl Containerd {
         let sandboxes = client.list_pod_sandbox(ListPodSandboxRequest::default()).await?.items;
 
         // containerd knows a container from before its shim starts until the shim is told to exit.
-        for shim in process::all().map_err(fail)? {
-            let Some(id) = container_of(&shim.arguments(), socket) else { continue };
+        for process in process::all().map_err(fail)? {
+            let id = match process.arguments().as_slice() {
+                // `runc init` waits for the container's start.
+                [_, command] if command == "init" => self.container_by_cgroup(process),
+                arguments => container_of(arguments, socket),
+            };
+            let Some(id) = id else { continue };
             if sandboxes.iter().any(|sandbox| sandbox.id == id) {
                 continue;
             }
@@ -91,10 +99,10 @@ impl Containerd {
             match client.get_container(GetContainerRequest { id: id.clone() }).await {
                 Ok(_) => {}
                 Err(error) if error.is_not_found() => {
-                    warn!(container = id, pid = shim.pid, "killing a leaked containerd shim");
-                    // Its containers would outlive it and keep their cgroup busy.
-                    let orphans = child_processes(shim);
-                    shim.kill().map_err(fail)?;
+                    warn!(container = id, pid = process.pid, "killing a process that containerd leaked");
+                    // A shim's containers would outlive it and keep their cgroup busy.
+                    let orphans = child_processes(process);
+                    process.kill().map_err(fail)?;
                     orphans.iter().try_for_each(Identity::kill).map_err(fail)?;
                     leaked.push(id);
                 }
@@ -102,6 +110,15 @@ impl Containerd {
             }
         }
         Ok(leaked)
+    }
+
+    /// The container that a process is in, if this containerd has created it.
+    fn container_by_cgroup(&self, process: Identity) -> Option<String> {
+        // The process may have exited.
+        let cgroups = offload::fs::read_to_string(format!("/proc/{}/cgroup", process.pid)).ok()?;
+
+        let mut words = cgroups.split(|letter: char| !letter.is_ascii_hexdigit());
+        words.find(|word| word.len() == ID_LENGTH && self.layout.bundle(word).is_present()).map(str::to_owned)
     }
 }
 

@@ -178,7 +178,7 @@ fn only_leaked_shims_are_killed() {
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
-            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), Vec::<String>::new());
+            assert_eq!(ours.kill_leaked_processes().await.expect("looked"), Vec::<String>::new());
 
             // It looks like a shim that containerd started but died before recording, and it has a child.
             let line = "exec -a containerd-shim-runc-v2 sh -c 'sh -c \"echo; exec sleep 1000\"; :' -namespace k8s.io -id lost -address \"$0\"";
@@ -188,13 +188,62 @@ fn only_leaked_shims_are_killed() {
                 shim.args(["-c", line, &address]).stdout(Stdio::piped()).spawn().expect("it starts");
             // Until their exec, the shim and its child look like their parents.
             shim.stdout.as_mut().expect("piped").read_exact(&mut [0]).expect("the child has started");
-            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), ["lost"]);
+            assert_eq!(ours.kill_leaked_processes().await.expect("looked"), ["lost"]);
             assert!(!shim.wait().expect("a child").success(), "it was killed");
-            assert_eq!(ours.kill_leaked_shims().await.expect("looked"), Vec::<String>::new());
+            assert_eq!(ours.kill_leaked_processes().await.expect("looked"), Vec::<String>::new());
             assert_eq!(sandbox(&client, &id).await.state(), PodSandboxState::SandboxReady);
             client.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await.expect("removed");
         });
     });
+}
+
+#[test]
+fn a_forgotten_container_that_never_started_is_killed() {
+    isolated("containerd::a_forgotten_container_that_never_started_is_killed", || {
+        block_on(async {
+            let (_guard, data) = data_dir();
+            let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
+            ours.ensure_running().await.expect("started");
+
+            let (forgotten, foreign) = ("a".repeat(64), "b".repeat(64));
+            let bundles = [ours.layout().bundle(&forgotten), data.join(&foreign)];
+            for bundle in &bundles {
+                create_with_runc(bundle);
+            }
+
+            let killed = ours.kill_leaked_processes().await.expect("looked");
+            for bundle in &bundles {
+                runc(bundle, &["delete", "--force"]);
+            }
+            assert_eq!(killed, [forgotten]);
+        });
+    });
+}
+
+/// Creates a container whose cgroup is named after its bundle, as containerd's are.
+fn create_with_runc(bundle: &Path) {
+    let spec = serde_json::json!({
+        "ociVersion": "1.0.2",
+        "root": {"path": "rootfs"},
+        "mounts": [{"destination": "/proc", "type": "proc", "source": "proc"}],
+        "process": {"cwd": "/", "args": ["/true"]},
+        "linux": {
+            "namespaces": [{"type": "mount"}, {"type": "pid"}],
+            "cgroupsPath": Path::new("/skiff-test").join(bundle.file_name().expect("a name")),
+        },
+    });
+    std::fs::create_dir_all(bundle.join("rootfs")).expect("a directory");
+    std::fs::copy("/bin/true", bundle.join("rootfs/true")).expect("a program");
+    std::fs::write(bundle.join("config.json"), spec.to_string()).expect("written");
+
+    runc(bundle, &["create"]);
+}
+
+/// Its output is not captured, because the container would keep the pipe open.
+fn runc(bundle: &Path, arguments: &[&str]) {
+    let status =
+        command("runc").args(["--root", "state"]).args(arguments).arg("test").current_dir(bundle).status();
+    assert!(status.expect("it runs").success(), "runc {arguments:?}");
 }
 
 async fn run_sandbox(client: &cri::Client) -> String {

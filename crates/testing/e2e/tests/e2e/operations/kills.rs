@@ -245,6 +245,6 @@ fn converges(cluster: &Cluster) {
             .try_inside(&format!("curl -s --max-time 1 http://{address}/"))
             .is_ok_and(|page| page == "hello")
     });
-    // Orphaned containers would appear in addition to these.
-    until(30, "no other container runs", || traces(cluster)["tasks"].lines().count() == 10);
+    // Orphaned containers would appear in addition to these. The kubelet looks for containerd's leaks every 30 s.
+    until(60, "no other container runs", || traces(cluster)["tasks"].lines().count() == 10);
 }

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use api_machinery::untrusted_json;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -16,7 +15,7 @@ const ESCAPE_BYTES: usize = 6;
 pub fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T> {
     let mut text = String::from_utf8_lossy(bytes).into_owned().into_bytes();
     replace_lone_surrogates(&mut text);
-    T::deserialize(GoValue(untrusted_json::from_slice(&text)?))
+    T::deserialize(GoValue(serde_json::from_slice(&text)?))
 }
 
 /// Python writes such escapes for the bytes of a string that are not UTF-8.

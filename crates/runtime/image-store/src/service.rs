@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use api_machinery::clock::Clock;
+use api_machinery::{literal_json, untrusted_json};
 use cri::messages::*;
 use grpc::{Service, Status};
 
@@ -54,8 +55,15 @@ async fn image_status(store: Store, request: ImageStatusRequest) -> Result<Image
 
     let mut info = StringMap::new();
     if request.verbose {
-        let config: serde_json::Value =
-            parse_json("image configuration", &store.catalog.read_config(&image.id)?.bytes)?;
+        let bytes = store.catalog.read_config(&image.id)?.bytes;
+        // Go's rules are more lenient, but their decoder would misread the key.
+        let config = if untrusted_json::has_reserved_key(&bytes) {
+            literal_json::from_slice(&bytes)
+                .map_err(|cause| Error::InvalidJson { what: "image configuration", cause })?
+        } else {
+            parse_json("image configuration", &bytes)?
+        };
+
         let details = serde_json::json!({"chainID": image.layers.last(), "imageSpec": config});
         info.insert("info".to_owned(), details.to_string());
     }

@@ -97,6 +97,16 @@ pub fn decode(format: Format, bytes: &[u8], schema: Option<View<'_>>) -> Result<
 
 /// Reads JSON.
 pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
+    read_json(bytes, schema, Findings::new(schema))
+}
+
+/// Reads JSON that another API server has stored. Unlike a request, it may have [the reserved key](untrusted_json).
+pub fn stored_json(bytes: &[u8]) -> Result<Value, DecodeError> {
+    let findings = Findings { allows_reserved_key: true, ..Findings::default() };
+    Ok(read_json(bytes, None, findings)?.value)
+}
+
+fn read_json(bytes: &[u8], schema: Option<View<'_>>, findings: Findings) -> Result<Decoded, DecodeError> {
     if bytes.len() > MAX_BYTES {
         return Err(DecodeError::TooLarge);
     }
@@ -104,7 +114,7 @@ pub fn json(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeErr
         return Err(DecodeError::TooDeep);
     }
 
-    let findings = RefCell::new(Findings::new(schema));
+    let findings = RefCell::new(findings);
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
     let value = seed.deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
@@ -222,6 +232,7 @@ pub(crate) struct Findings {
     seen: BTreeSet<String>,
     memory: MemoryBudget,
     is_custom_resource: bool,
+    allows_reserved_key: bool,
 }
 
 impl Findings {
@@ -372,7 +383,10 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
         let first_finding = self.findings.borrow().count();
         let mut fields = Map::new();
         while let Some(key) = entries.next_key::<String>()? {
-            untrusted_json::check_key(&key).map_err(de::Error::custom)?;
+            if !self.findings.borrow().allows_reserved_key {
+                untrusted_json::check_key(&key).map_err(de::Error::custom)?;
+            }
+
             let others = fields.len();
             let entry = fields.entry(key);
             let path = self.path.child(entry.key());

@@ -27,7 +27,9 @@ pub struct DecodedRequest {
 
 /// Decodes a stored object. An unknown field is an error, because the next write would lose it.
 pub fn decode_object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiError> {
-    let DecodedRequest { object, unknown_field } = decode_request(bytes, resource)?;
+    let envelope = Envelope::read(bytes)?;
+    let DecodedRequest { object, unknown_field } =
+        envelope.decode(&resource.definition, resource.schema.view(), Origin::Store)?;
     match unknown_field {
         Some(message) => Err(invalid_body(message)),
         None => Ok(object),
@@ -37,7 +39,7 @@ pub fn decode_object(bytes: &[u8], resource: &Resource) -> Result<Value, ApiErro
 /// Decodes a client's object. A client of a later version may set unknown fields, which upstream drops.
 pub fn decode_request(bytes: &[u8], resource: &Resource) -> Result<DecodedRequest, ApiError> {
     let envelope = Envelope::read(bytes)?;
-    envelope.decode(&resource.definition, resource.schema.view())
+    envelope.decode(&resource.definition, resource.schema.view(), Origin::Request)
 }
 
 /// Decodes an object of the kind that its envelope names, such as `DeleteOptions`.
@@ -48,7 +50,7 @@ pub fn decode_any(bytes: &[u8]) -> Result<DecodedRequest, ApiError> {
     let id = arena.definition(&name).ok_or_else(|| {
         ApiError::bad_request(format!("no kind {:?} in version {:?}", envelope.kind, envelope.api_version))
     })?;
-    envelope.decode(&name, arena.view(id))
+    envelope.decode(&name, arena.view(id), Origin::Request)
 }
 
 /// The version of the object in a body, if that is protobuf.
@@ -98,7 +100,7 @@ impl<'a> Envelope<'a> {
         Ok(())
     }
 
-    fn decode(&self, name: &str, schema: View<'_>) -> Result<DecodedRequest, ApiError> {
+    fn decode(&self, name: &str, schema: View<'_>, origin: Origin) -> Result<DecodedRequest, ApiError> {
         let mut fields = Map::new();
         for (key, text) in [("apiVersion", self.api_version), ("kind", self.kind)] {
             if !text.is_empty() {
@@ -108,7 +110,7 @@ impl<'a> Envelope<'a> {
 
         let memory = RefCell::default();
         let unknown_field = OnceCell::new();
-        let state = DecodeState { depth: 0, memory: &memory, unknown_field: &unknown_field };
+        let state = DecodeState { origin, depth: 0, memory: &memory, unknown_field: &unknown_field };
         decode_message(schema, name, self.raw, &mut fields, state).map_err(invalid_body)?;
         Ok(DecodedRequest { object: Value::Object(fields), unknown_field: unknown_field.into_inner() })
     }
@@ -118,9 +120,17 @@ fn invalid_body(error: impl std::fmt::Display) -> ApiError {
     ApiError::bad_request(format!("invalid protobuf body: {error}"))
 }
 
+/// Where an object comes from. Only a request is refused for [the reserved key](untrusted_json).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Request,
+    Store,
+}
+
 /// The nesting depth, and the memory that the decoded value takes so far.
 #[derive(Clone, Copy)]
 struct DecodeState<'a> {
+    origin: Origin,
     depth: usize,
     memory: &'a RefCell<MemoryBudget>,
     unknown_field: &'a OnceCell<String>,
@@ -190,7 +200,9 @@ fn decode_field(
         Kind::Map(values) => {
             let (key, item) = decode_map_entry(schema.arena.view(*values), wire.bytes()?, state)?;
             if let Value::Object(map) = out.entry(field).or_insert_with(|| json!({})) {
-                untrusted_json::check_key(&key).map_err(DecodeError::from)?;
+                if state.origin == Origin::Request {
+                    untrusted_json::check_key(&key).map_err(DecodeError::from)?;
+                }
                 state.memory.borrow_mut().charge_field(&key, map.len())?;
                 map.insert(key, item);
             }
@@ -281,6 +293,7 @@ fn decode_value(
             None if schema.decoded_as().is_some() => json!({}),
             // Free-form JSON travels as bytes in a message of its own.
             None => match first_field(wire.bytes()?)? {
+                Some(raw) if state.origin == Origin::Store => decode::stored_json(raw.bytes()?)?,
                 Some(raw) => decode::json(raw.bytes()?, None)?.value,
                 None => return Ok(None),
             },

@@ -2,6 +2,7 @@
 
 use api_machinery::schema::{Format, Kind, View};
 use api_machinery::status::ApiError;
+use api_machinery::untrusted_json::RESERVED_KEY;
 use serde_json::{Value, json};
 
 use super::*;
@@ -59,6 +60,21 @@ fn a_namespace() {
     let body = body("v1", "Namespace", &raw);
     assert_eq!(read("", "v1", "namespaces", &body), Ok(expected.clone()));
     assert_eq!(decode_any(&body).expect("a namespace").object, expected);
+}
+
+#[test]
+fn only_a_stored_object_may_have_the_reserved_key() {
+    let expected = json!({RESERVED_KEY: "[1]"});
+    let in_map = body("v1", "ConfigMap", &bytes(2, [bytes(1, RESERVED_KEY), bytes(2, "[1]")].concat()));
+    let in_json = body("apps/v1", "ControllerRevision", &bytes(2, bytes(1, expected.to_string())));
+
+    for (group, plural, body) in [("", "configmaps", in_map), ("apps", "controllerrevisions", in_json)] {
+        let resource = api_catalog::catalog().get(group, "v1", plural).expect("a kind");
+        assert_eq!(decode_object(&body, resource).expect(plural)["data"], expected);
+
+        let error = decode_request(&body, resource).expect_err(plural);
+        assert!(error.to_string().contains("is reserved"), "{error}");
+    }
 }
 
 #[test]

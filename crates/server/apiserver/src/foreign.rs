@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use api_machinery::decode::json;
+use api_machinery::decode::stored_json;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::{encode, literal_json};
@@ -91,7 +91,7 @@ impl Foreign {
     fn translate_built_in(&self, stored: &Resource, bytes: &[u8]) -> Result<Bytes, ApiError> {
         let object = match api_protobuf::api_version(bytes) {
             Some(version) => self.decode_protobuf(stored, version, bytes)?,
-            None => json(bytes, None)?.value,
+            None => stored_json(bytes)?,
         };
         Self::encode_built_in(stored, object)
     }
@@ -230,6 +230,7 @@ fn translate_custom_resource(bytes: &[u8]) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use api_machinery::untrusted_json::RESERVED_KEY;
     use serde_json::json;
 
     use super::*;
@@ -237,7 +238,7 @@ mod tests {
     fn read(key: &str, value: &[u8]) -> Result<Value, String> {
         let foreign = Foreign::new(Catalog::built_in());
         let bytes = foreign.read(key, Bytes::copy_from_slice(value))?;
-        Ok(serde_json::from_slice(&bytes).expect("JSON"))
+        Ok(literal_json::from_slice(&bytes).expect("JSON"))
     }
 
     #[test]
@@ -284,6 +285,20 @@ mod tests {
         assert_eq!(spec["conversion"]["webhook"], webhook);
         let left = ["version", "validation", "additionalPrinterColumns", "preserveUnknownFields"];
         assert!(left.iter().all(|field| spec.get(field).is_none()), "{spec}");
+    }
+
+    #[test]
+    fn the_reserved_key_is_read_as_written() {
+        let data = json!({RESERVED_KEY: "[1]"});
+        let revision = json!({"apiVersion": "apps/v1", "kind": "ControllerRevision", "metadata": {"name": "a"},
+            "revision": 1, "data": data});
+        let protobuf = api_protobuf::encode_response(&revision).expect("protobuf");
+
+        for stored in [protobuf, Bytes::from(revision.to_string())] {
+            let translated =
+                read("/registry/controllerrevisions/n/a", &stored).expect("a ControllerRevision");
+            assert_eq!(translated["data"], data);
+        }
     }
 
     #[test]

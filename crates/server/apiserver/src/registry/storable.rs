@@ -69,3 +69,20 @@ pub fn check_limits(new: &[u8], old: &[u8]) -> Result<(), ApiError> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::untrusted_json::RESERVED_KEY;
+    use serde_json::json;
+
+    use super::check_limits;
+
+    #[test]
+    fn an_object_may_keep_the_reserved_key_but_not_gain_it() {
+        let with_key = json!({"data": {RESERVED_KEY: "1"}}).to_string().into_bytes();
+
+        assert!(check_limits(&with_key, b"").is_err());
+        assert!(check_limits(&with_key, b"{}").is_err());
+        assert!(check_limits(&with_key, &with_key).is_ok());
+    }
+}

@@ -213,3 +213,21 @@ fn decode_point(jwk: &Value, coordinate_bytes: usize) -> Option<Vec<u8>> {
 pub fn go_list<T: AsRef<str>>(list: &[T]) -> String {
     format!("[{}]", list.iter().map(|item| format!("{:?}", item.as_ref())).collect::<Vec<_>>().join(" "))
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_token_with_the_reserved_key_is_not_parsed() {
+        let token = |key: &str| {
+            let part = URL_SAFE_NO_PAD.encode(json!({key: "{}"}).to_string());
+            format!("{part}.{part}.")
+        };
+
+        assert!(Jwt::parse(&token("sub")).is_some());
+        assert!(Jwt::parse(&token(untrusted_json::RESERVED_KEY)).is_none());
+    }
+}

@@ -134,6 +134,11 @@ pub(crate) fn scratch_file(near: &Path) -> Result<File> {
     let path = partial_path(&directory.join(format!("download-{}", std::process::id())));
 
     let failed = || format!("cannot create a temporary file in {}", directory.display());
+    // An interrupted process may have had the same PID, as before a reboot.
+    if path.is_present() {
+        fs::remove_file(&path).with_context(failed)?;
+    }
+
     let file = File::options()
         .read(true)
         .write(true)

@@ -24,8 +24,14 @@ pub fn check_writable(path: &Path, text: &str) -> Result<()> {
 
     let directory = path.ancestors().skip(1).find(|parent| parent.is_present()).unwrap_or(Path::new("."));
     let probe = directory.join(format!(".skiff-{}", std::process::id()));
-    let probed = fs::File::create_new(&probe).and_then(|_| fs::remove_file(&probe));
-    probed.with_context(|| format!("cannot write {}", path.display()))
+    let failed = || format!("cannot write {}", path.display());
+
+    // An interrupted process may have had the same PID, as before a reboot.
+    if probe.is_present() {
+        fs::remove_file(&probe).with_context(failed)?;
+    }
+    fs::File::create_new(&probe).with_context(failed)?;
+    fs::remove_file(&probe).with_context(failed)
 }
 
 /// Applies `--write-kubeconfig-mode`. When the flag is dropped the file becomes private again, once: a mode that the user

@@ -68,7 +68,7 @@ pub const MAIN_DIRECTORIES: [&str; 3] = ["agent", "server", "storage"];
 
 /// The entries that Skiff creates, by their directory. A final `*` matches any text.
 const OWN_ENTRIES: [(&str, &str); 4] = [
-    ("", "cpu_manager_state device-plugins pod-resources"),
+    ("", ".skiff-overlay-test-* cpu_manager_state device-plugins pod-resources"),
     (
         "agent",
         "agent.lock agent.log agent.log.1 client-ca.crt cluster-settings.json cni container-runtime.json containerd csi-unstaging \

@@ -81,9 +81,26 @@ fn uninstall_leaves_the_users_files() {
 
     cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
     cluster.wait_for_server();
-    create_files(&cluster, "agent/later");
+    create_files(&cluster, "agent/later .skiff-overlay-test-1/lower/file");
     uninstall(&cluster);
     assert_eq!(list_files(&cluster), format!("agent/later {earlier}"));
+}
+
+#[test]
+fn what_interrupted_checks_leave_fails_no_later_one() {
+    let cluster = Cluster::machine("interrupted-checks", Form::Server);
+    let data = cluster.data().display().to_string();
+    let skiff = binary().display().to_string();
+
+    // After `exec`, Skiff has the PID in the names. Other checks may fail on this machine.
+    let report = cluster.inside(&format!(
+        "sh -c 'mkdir -p {data}/.skiff-overlay-test-$$/lower && exec {skiff} check-config --data-dir {data}' || true"
+    ));
+    assert!(report.contains("overlayfs works"), "{report}");
+
+    let server = format!("{} --disable-agent --write-kubeconfig {data}/copy", cluster.server_arguments());
+    cluster.start_program("server.log", &format!("sh -c 'touch {data}/.skiff-$$ && exec {skiff} {server}'"));
+    cluster.wait_for_server();
 }
 
 #[test]

@@ -32,9 +32,10 @@ step() ( # step NAME COMMAND…
   echo "== $name${expected:+ (about $expected min)}"
   report_progress "$name" $pid &
   reporter=$!
-  trap 'kill $reporter' EXIT
+  trap 'kill $reporter; echo "== $name: FAILED" >&2' EXIT
 
   "${@:2}"
+  trap 'kill $reporter' EXIT
   echo "== $name: $((SECONDS - start)) s, $(df --output=avail -h . | tail -1 | tr -d ' ') of disk left"
 )
 

@@ -77,6 +77,7 @@ bench: setup release images ## Run the benchmarks
 	scripts/bench
 
 bench-stock: setup-tests release images ## Benchmark Skiff beside the stock control plane and node
+	cargo xtask images --applications
 	scripts/bench-stock
 
 train-profile: setup-tests ## Record the profile that optimises the release build

@@ -81,6 +81,12 @@ END
     --conntrack-max-per-core 0 --conntrack-min 0 --conntrack-tcp-timeout-established 0s --conntrack-tcp-timeout-close-wait 0s
 }
 
+# A node is Ready before its self-test has ended, whose sandboxes would count as idle load. A release before 0.4 has none.
+wait_for_self_test() { # wait_for_self_test BINARY
+  [[ $("$1" agent --help) = *--disable-self-test* ]] || return 0
+  wait_for 120 "the self-test" test -s "$data/agent/self-test.json"
+}
+
 # Stops the machine's Skiff server, agent and DNS daemon, and leaves their containerd running.
 stop_skiff() {
   inside pkill --full '^[^ ]+ (agent|server) --data-dir'

@@ -192,6 +192,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "join",
             "kubelet",
             "managed-etcd",
+            "pod-rules",
             "rotation",
             "self-test",
             "settings",

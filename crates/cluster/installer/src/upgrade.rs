@@ -19,6 +19,7 @@ use serde_json::Value;
 use settings::command_line::Origin;
 
 use crate::binary::{check_digest, parse_digest};
+use crate::node_check;
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
     BINARY, PACKAGED_BINARY, ParseService, ROLES, Service, has_unit, install_binary, is_systemd_running,
@@ -443,6 +444,9 @@ impl InstalledService {
             // The server restarts the agent from the new binary.
             terminate_all(|process| is_skiff(process, &self.data_dir, "agent")).await?;
         }
+        // Only now, since the previous agent would have written another.
+        node_check::discard_report(&self.data_dir)?;
+
         let since = self.poll_until(|| self.lease_renew_time(node)).await?;
         self.poll_until(|| self.check_node_ready(node, version, &since)).await?;
         println!("node {node} is ready at version {version}");
@@ -452,7 +456,13 @@ impl InstalledService {
 
 impl Restart for InstalledService {
     async fn restart(&self, version: &str) -> Result<()> {
+        let could_start_pods = node_check::can_start_pods(&self.data_dir);
         self.restart_until_ready(version).await?;
+
+        // A node with running pods stays Ready when it can start no others.
+        if self.node.is_some() {
+            node_check::report_after_upgrade(&self.data_dir, could_start_pods, self.ready_timeout).await?;
+        }
         self.check_stable().await
     }
 

@@ -82,6 +82,16 @@ impl Report {
         self.checks.iter().any(|check| check.outcome == Outcome::Failed)
     }
 
+    /// Why the node cannot start pods, if that is so.
+    pub fn why_pods_cannot_start(&self) -> Option<String> {
+        self.problem(PODS_CANNOT_START)
+    }
+
+    /// Whether [`Self::why_pods_cannot_start`] rests on a result, and not on a postponed check.
+    pub fn has_tried_to_start_pods(&self) -> bool {
+        self.why_pods_cannot_start().is_some() || !self.is_postponed(PODS_CANNOT_START)
+    }
+
     /// Whether every check that applies has a result.
     pub fn is_complete(&self) -> bool {
         self.checks.iter().all(|check| check.outcome != Outcome::Postponed)

@@ -19,7 +19,7 @@ use super::client::{CallError, Client, POLL_INTERVAL};
 use super::lock::ClusterLock;
 use super::plan::{self, Decision, Machine, Target};
 use super::protocol::{MAX_BINARY_BYTES, MAX_TIMEOUT, Operation, Status};
-use super::survey::{inspect_machines, list_machines};
+use super::survey::{check_upgraded_nodes, inspect_machines, list_machines};
 use crate::binary;
 use crate::upgrade::UpgradeFlags;
 
@@ -136,7 +136,7 @@ impl Upgrade {
             machines.iter().any(|machine| machine.decision == Decision::UpToDate),
             "every machine was skipped"
         );
-        Ok(())
+        check_upgraded_nodes(&self.client, &machines).await
     }
 
     async fn wait_for_earlier_command(&self, lock: &ClusterLock) -> Result<()> {
@@ -190,6 +190,7 @@ impl Upgrade {
             }
 
             self.check_upgraded_servers(machines).await?;
+            check_upgraded_nodes(&self.client, machines).await?;
             self.restart(machine, lock).await.with_context(|| format!("stopped at {machine}"))?;
             println!("{label}: ready at {version}");
             *staged = None;
@@ -275,8 +276,8 @@ impl Upgrade {
 
     /// Waits until the machine responds, and no upgrade runs on it.
     async fn wait_for_outcome(&self, machine: &Machine) -> Result<Status> {
-        // The server and its node each get the timeout, with the new binary and again with the old one.
-        let limit = Duration::from_secs(4 * self.flags.timeout) + RESTART_ALLOWANCE;
+        // The server and its node each get the timeout, with the new binary and again with the old one. So does the self-test.
+        let limit = Duration::from_secs(5 * self.flags.timeout) + RESTART_ALLOWANCE;
         let started = Instant::now();
         let mut reported = started;
         loop {

@@ -5,10 +5,11 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::node_problems::PODS_CANNOT_START;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::client::{CallError, Client, POLL_INTERVAL};
+use super::client::{CallError, Client, POLL_INTERVAL, retry};
 use super::plan::{self, Decision, Machine, NodeState, Target};
 use super::protocol::TOO_OLD;
 
@@ -71,14 +72,32 @@ async fn has_tunnel(client: &Client, agent: &Machine) -> bool {
     matches!(client.read_status(agent).await, Ok(_) | Err(CallError::NotFound))
 }
 
-fn parse_node(node: &Value) -> Machine {
+/// Fails if a machine that has the new binary cannot start pods. Its health check was run by its old binary, and that of 0.3.0
+/// does not know the self-test.
+pub async fn check_upgraded_nodes(client: &Client, machines: &[Machine]) -> Result<()> {
+    let nodes = retry(&|| client.get("/api/v1/nodes")).await.context("cannot list the nodes")?;
+    for node in nodes.array_field("items").iter().filter(|node| has_condition(node, PODS_CANNOT_START)) {
+        let name = node.str_at("/metadata/name");
+        ensure!(
+            !machines.iter().any(|machine| machine.name == name && machine.decision == Decision::UpToDate),
+            "node {0} has the new binary and cannot start pods; see `skiff why node/{0}`, or go on with --skip {0}",
+            escape(name)
+        );
+    }
+    Ok(())
+}
+
+fn has_condition(node: &Value, kind: &str) -> bool {
     let mut conditions = node.array_at("/status/conditions").iter();
-    let is_ready = conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+    conditions.any(|condition| condition["type"] == kind && condition["status"] == "True")
+}
+
+fn parse_node(node: &Value) -> Machine {
     Machine {
         name: node.str_at("/metadata/name").to_owned(),
         is_server: false,
         version: escape(node.str_at("/status/nodeInfo/kubeletVersion")),
-        node: if is_ready { NodeState::Ready } else { NodeState::NotReady },
+        node: if has_condition(node, "Ready") { NodeState::Ready } else { NodeState::NotReady },
         decision: Decision::Upgrade,
     }
 }

@@ -21,7 +21,7 @@ fn wait_for_conditions(cluster: &Cluster, node: &str, expected: &str) {
 }
 
 /// Waits for a report that has this text, and in which all checks have passed.
-fn wait_until_passed(data_dir: &Path, text: &str) {
+pub fn wait_until_passed(data_dir: &Path, text: &str) {
     until(180, "the self-test has passed", || {
         let report = std::fs::read_to_string(data_dir.join("agent/self-test.json")).unwrap_or_default();
         report.contains(text) && report.matches("\"outcome\"").count() == report.matches("\"Passed\"").count()

@@ -1,6 +1,7 @@
 //! `skiff upgrade --cluster`. The first machine is the administrator's, and each server and agent is a [`Neighbour`] with a
 //! disk of its own.
 
+mod self_test;
 mod under_load;
 
 use std::path::PathBuf;

@@ -30,7 +30,9 @@ const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RuntimeHealth {
-    /// It has not responded yet, or stopped responding, with the error.
+    /// It has not been asked yet, or has yet to answer the first request.
+    Unknown,
+    /// It does not respond, with the error.
     Down(String),
     Up,
 }

@@ -167,14 +167,13 @@ impl Kubelet {
         self.start_local_path_volumes(&own_node);
         let pods = pod_workers::informer(context, &config.node_name);
 
+        let (start_attempted, may_probe) = watch::channel(managed.is_none());
         let mut imported = match managed {
-            Some(managed) => self.start_managed_runtime(managed, pod_cidr_updates),
+            Some(managed) => self.start_managed_runtime(managed, pod_cidr_updates, start_attempted),
             None => self.start_external_runtime(pod_cidr_updates),
         };
 
-        let (health, healthy) = watch::channel(RuntimeHealth::Down("no response yet".to_owned()));
-        let output = PlegOutput { health, workers: workers.clone() };
-        self.spawn(pleg::run(context.clone(), runtime.clone(), output));
+        let healthy = self.start_pleg(may_probe);
         self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
 
         let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
@@ -231,6 +230,21 @@ impl Kubelet {
         let conditions = NodeConditions { pressure, shutting_down };
         SyncLoop::new(context, config, deps, pods, own_node, workers.clone(), conditions).run().await;
         Ok(())
+    }
+
+    /// Tracks the runtime once `may_probe` is set. An earlier response could come from a daemon that the kubelet is about to
+    /// replace, and the restart would then count as an outage.
+    fn start_pleg(&self, mut may_probe: watch::Receiver<bool>) -> watch::Receiver<RuntimeHealth> {
+        let (health, healthy) = watch::channel(RuntimeHealth::Unknown);
+        let output = PlegOutput { health, workers: self.workers.clone() };
+        let pleg = pleg::run(self.context.clone(), self.runtime.clone(), output);
+
+        self.spawn(async move {
+            if may_probe.wait_for(|may| *may).await.is_ok() {
+                pleg.await;
+            }
+        });
+        healthy
     }
 
     async fn start_self_test(&self, cluster: &ClusterFacts, cgroups: &Groups) {
@@ -291,6 +305,7 @@ impl Kubelet {
         &self,
         runtime: ManagedRuntime,
         pod_cidrs: watch::Receiver<Vec<String>>,
+        start_attempted: watch::Sender<bool>,
     ) -> watch::Receiver<bool> {
         let (ready, imported) = watch::channel(false);
         // The built-in runtime restores its hostPort rules itself.
@@ -320,6 +335,7 @@ impl Kubelet {
             external_cni: self.config.external_cni,
             workers: self.workers.clone(),
             pod_cidrs,
+            start_attempted,
             ready,
         };
         self.spawn(manager.run(self.context.shutdown.clone()));

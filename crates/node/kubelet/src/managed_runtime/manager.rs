@@ -26,6 +26,8 @@ pub(crate) struct RuntimeSupervisor {
     pub workers: WorkerRegistry,
     /// The node's pod CIDRs; empty until they are known.
     pub pod_cidrs: watch::Receiver<Vec<String>>,
+    /// Set when the first attempt to adopt or start the daemon has ended, even if it failed.
+    pub start_attempted: watch::Sender<bool>,
     /// Set when the first imports are done and pods can run.
     pub ready: watch::Sender<bool>,
 }
@@ -90,7 +92,9 @@ impl RuntimeSupervisor {
     async fn start(&self) -> Identity {
         let mut backoff = RETRY;
         loop {
-            match self.runtime.ensure_running().await {
+            let started = self.runtime.ensure_running().await;
+            self.start_attempted.send_replace(true);
+            match started {
                 Ok(identity) => return identity,
                 Err(error) => {
                     tracing::error!(%error, "failed to start {}; retrying", self.runtime.daemon().name)

@@ -44,7 +44,10 @@ pub(crate) use status::allocatable_resources;
 /// The shorter interval while the runtime is up but its network is not ready yet.
 const FAST_UPDATE_BACKOFF: Backoff = Backoff::from_millis(100, 1000);
 const RETRY: Backoff = Backoff::from_millis(100, 7_000);
-/// How long a node stays Ready after a kubelet restart without a response from the runtime.
+/// How long a node stays Ready after a kubelet restart while the runtime's health is unknown, as it is while the kubelet
+/// restarts the runtime.
+const RUNTIME_RESTART_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it then stays Ready while requests to the runtime fail.
 const RUNTIME_STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A restore of Skiff's store advances the resourceVersion by at least this, as upstream advises for a restore of etcd.
@@ -248,11 +251,15 @@ impl NodeStatusManager {
     /// A restarted kubelet must not report a Ready node as NotReady before it has reached the runtime: the node's pods would
     /// lose their endpoints.
     async fn wait_for_runtime_if_ready(&mut self, node: &Node) {
-        if node.status.as_ref().is_some_and(status::is_ready) {
-            let up = self.health.wait_for(|health| *health == RuntimeHealth::Up);
-            if tokio::time::timeout(RUNTIME_STARTUP_TIMEOUT, up).await.is_err() {
-                tracing::warn!("the container runtime has not responded since the kubelet started");
-            }
+        if !node.status.as_ref().is_some_and(status::is_ready) {
+            return;
+        }
+
+        let known = self.health.wait_for(|health| *health != RuntimeHealth::Unknown);
+        let is_known = tokio::time::timeout(RUNTIME_RESTART_TIMEOUT, known).await.is_ok();
+        let up = self.health.wait_for(|health| *health == RuntimeHealth::Up);
+        if !is_known || tokio::time::timeout(RUNTIME_STARTUP_TIMEOUT, up).await.is_err() {
+            tracing::warn!("the container runtime has not responded since the kubelet started");
         }
     }
 
@@ -315,8 +322,10 @@ impl NodeStatusManager {
         &self,
         images: &mut Vec<Image>,
     ) -> anyhow::Result<(VersionResponse, StatusResponse)> {
-        if let RuntimeHealth::Down(detail) = &*self.health.borrow() {
-            bail!("{detail}");
+        match &*self.health.borrow() {
+            RuntimeHealth::Unknown => bail!("no response yet"),
+            RuntimeHealth::Down(detail) => bail!("{detail}"),
+            RuntimeHealth::Up => {}
         }
 
         let version = self.runtime.version().await?;

@@ -13,6 +13,7 @@ pub mod pods;
 pub mod pressure;
 pub mod registries;
 pub mod running_pods;
+mod runtime_restart;
 pub mod settings;
 mod standard_paths;
 pub mod storage;

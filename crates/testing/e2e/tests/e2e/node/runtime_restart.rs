@@ -1,0 +1,44 @@
+//! A kubelet that restarts its container runtime, as after an upgrade or a change of the runtime's configuration.
+
+use crate::harness::machine::{Cluster, Form};
+use crate::harness::runtime::Runtime;
+
+/// Once `containerd.slow` exists, the old daemon still responds for a while after the kubelet has started, and the new one
+/// takes longer to start than the kubelet would wait for an external runtime.
+const SLOW_CONTAINERD: &str = r#"#!/bin/sh
+if [ -e "$0.slow" ]; then
+  case $1 in
+    config) sleep 2 ;;
+    --config) sleep 10 ;;
+  esac
+fi
+exec REAL "$@"
+"#;
+
+#[test]
+fn the_node_stays_ready_while_its_kubelet_restarts_the_runtime() {
+    let mut cluster = Cluster::machine("runtime-restart", Form::Server).with_runtime(Runtime::Containerd);
+    let programs = cluster.state().join("programs");
+    let wrapper = programs.join("containerd");
+    let script = SLOW_CONTAINERD.replace("REAL", &cluster.inside("command -v containerd"));
+    std::fs::create_dir(&programs).expect("a directory");
+    std::fs::write(&wrapper, script).expect("a script");
+    cluster.inside(&format!("chmod +x {}", wrapper.display()));
+    cluster.prefer(&programs);
+    cluster.begin();
+
+    let ready_since =
+        r#"get node skiff-node -o jsonpath='{.status.conditions[?(@.type=="Ready")].lastTransitionTime}'"#;
+    let before = cluster.kubectl(ready_since);
+    let daemon = Runtime::Containerd.daemon();
+    let old = cluster.process(daemon).expect("containerd runs");
+
+    let config_file = cluster.inside(&format!("ps -ww -o args= -p {old} | cut -d ' ' -f 3"));
+    cluster.inside(&format!("echo '# outdated' >>{config_file}; touch {}.slow", wrapper.display()));
+    cluster.replace_node();
+    cluster.wait_for_successor(daemon, &old);
+
+    cluster.kubectl("run after --image=skiff.local/busybox:1.35 --command -- sleep 600");
+    cluster.kubectl("wait --for=condition=Ready pod/after --timeout=90s");
+    assert_eq!(cluster.kubectl(ready_since), before, "the Ready condition has not changed");
+}

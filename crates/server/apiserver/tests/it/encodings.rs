@@ -80,6 +80,15 @@ async fn a_long_list_is_indented_and_compressed() {
     assert_eq!(list["items"], fixture.must("GET", MAPS, None).await["items"]);
 }
 
+/// The first row of a Table. Its age follows the wall clock, so it can change between two requests.
+fn cells_without_age(table: &Value) -> Vec<&Value> {
+    let columns = table["columnDefinitions"].as_array().expect("columns");
+    let cells = table["rows"][0]["cells"].as_array().expect("cells");
+    assert_eq!(cells.len(), columns.len());
+
+    cells.iter().zip(columns).filter(|(_, column)| column["name"] != "Age").map(|(cell, _)| cell).collect()
+}
+
 #[tokio::test(start_paused = true)]
 async fn every_version_of_a_kind_has_the_same_cells() {
     let fixture = Fixture::new().await;
@@ -100,10 +109,7 @@ async fn every_version_of_a_kind_has_the_same_cells() {
         let (_, expected) = read(get(&fixture, &stored, &accept).await).await;
         for path in [format!("{other}/a"), other] {
             let (_, table) = read(get(&fixture, &path, &accept).await).await;
-            assert_eq!(
-                table["rows"][0]["cells"].as_array().expect("cells"),
-                expected["rows"][0]["cells"].as_array().expect("cells")
-            );
+            assert_eq!(cells_without_age(&table), cells_without_age(&expected), "{path}");
         }
     }
 }

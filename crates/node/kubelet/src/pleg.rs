@@ -30,7 +30,7 @@ const OUTAGE_REPORT_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RuntimeHealth {
-    /// It has not been asked yet, or has yet to answer the first request.
+    /// The first request has not been sent yet, or is still waiting for its response.
     Unknown,
     /// It does not respond, with the error.
     Down(String),

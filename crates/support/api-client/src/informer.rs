@@ -136,10 +136,7 @@ impl<K: Object> Informer<K> {
 
     /// Returns when the first list has been delivered.
     pub async fn synced(&self) {
-        let mut synced = self.shared.synced.subscribe();
-        if synced.wait_for(|synced| *synced).await.is_err() {
-            unreachable!("this handle keeps the sender");
-        }
+        self.shared.wait_for_sync().await;
     }
 
     /// Whether the first list has been delivered.
@@ -154,10 +151,7 @@ impl<K: Object> Informer<K> {
 
     /// Returns when the cache has seen a resourceVersion.
     pub async fn reached(&self, revision: u64) {
-        let mut seen = self.shared.revision.subscribe();
-        if seen.wait_for(|seen| *seen >= revision).await.is_err() {
-            unreachable!("this handle keeps the sender");
-        }
+        self.shared.wait_for_revision(revision).await;
     }
 
     /// One object.

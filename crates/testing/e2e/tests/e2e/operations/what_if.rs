@@ -52,7 +52,7 @@ fn start_with_audit_log() -> Cluster {
     cluster.prepare();
     let skiff = binary().display().to_string();
     cluster.inside(&format!(
-        "mount -t tmpfs users /mnt && touch /mnt/skiff && mount --bind {skiff} /mnt/skiff
+        "scripts/mount-over /mnt -t tmpfs users && touch /mnt/skiff && mount --bind {skiff} /mnt/skiff
          printf 'apiVersion: audit.k8s.io/v1\\nkind: Policy\\nrules: [{{level: Metadata, users: [admin]}}]' >/mnt/policy.yaml"
     ));
     let audit = "--kube-apiserver-arg audit-policy-file=/mnt/policy.yaml --kube-apiserver-arg audit-log-path=/mnt/audit.log";

@@ -13,7 +13,8 @@ const FIXTURES: &str = "crates/testing/e2e/fixtures";
 fn unpack(archive: &str) -> Cluster {
     let cluster = Cluster::machine(&archive.replace('/', "-"), Form::Server);
     let state = cluster.state().display();
-    cluster.inside(&format!("tar -xzf {FIXTURES}/{archive}.tar.gz -C {state} && mount --bind {state} /mnt"));
+    cluster.inside(&format!("tar -xzf {FIXTURES}/{archive}.tar.gz -C {state}"));
+    cluster.inside(&format!("scripts/mount-over /mnt --bind {state}"));
     cluster
 }
 

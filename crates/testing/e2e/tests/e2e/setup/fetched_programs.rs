@@ -85,7 +85,7 @@ fn an_ordinary_user_gets_kubectl_from_an_image() {
 
     // The checkout may be in a directory that only root can enter.
     cluster.inside(&format!(
-        "mount -t tmpfs none /srv && touch /srv/skiff /srv/real-kubectl && mount --bind {} /srv/skiff && \
+        "scripts/mount-over /srv -t tmpfs none && touch /srv/skiff /srv/real-kubectl && mount --bind {} /srv/skiff && \
          mount --bind out/bin/kubectl /srv/real-kubectl && cp $(dirname {config})/registries.yaml /srv && \
          sed 's,/.*/,/srv/,' {config} >/srv/config.yaml",
         binary().display()

@@ -98,40 +98,69 @@ type Probe = (Ipv4Addr, &'static str, SocketAddr);
 /// On a busy emulated machine, one sweep can take most of `TIMEOUT`.
 const MIN_SWEEPS: u32 = 5;
 
-/// Sends all probes at once. Returns those that the model allows, those that arrived, and the total.
-/// It gives up on the allowed ones when none has arrived for `patience`.
-async fn sweep(
-    hosts: &[Host],
-    model: &Model,
-    patience: Duration,
-) -> (BTreeSet<Probe>, BTreeSet<Probe>, usize) {
+/// How long a sweep waits at its end for probes that should be denied.
+const FINAL_SILENCE: Duration = Duration::from_millis(150);
+
+#[derive(Default)]
+struct Sweep {
+    sent: usize,
+    /// The sent probes that the model allows.
+    allowed: BTreeSet<Probe>,
+    arrived: BTreeSet<Probe>,
+}
+
+/// All probes of one host, each with whether the model allows it.
+fn probes_from(from: &Host, hosts: &[Host], model: &Model) -> Vec<(Probe, bool)> {
     let mut probes = Vec::new();
-    let mut allowed = BTreeSet::new();
-    let mut arrived = BTreeSet::new();
-    for (from, to) in hosts.iter().flat_map(|from| hosts.iter().map(move |to| (from, to))) {
+    for to in hosts {
         for (protocol, port) in all_ports() {
             let service =
                 cluster_ip(from).and(cluster_ip(to)).map(|address| (address, port + SERVICE_PORT_OFFSET));
-            let allows = model.allows(from.address, to.address, protocol, port);
+            let is_allowed = model.allows(from.address, to.address, protocol, port);
             for destination in service.into_iter().chain([(to.address, port)]) {
-                let probe: Probe = (from.address, protocol, destination.into());
-                allowed.extend(allows.then_some(probe));
-                probes.push((from, probe));
+                probes.push(((from.address, protocol, destination.into()), is_allowed));
             }
         }
     }
+    probes
+}
+
+/// Probes from one host at a time, and stops early if an allowed probe is missing and none has arrived for `patience`.
+/// On a slow machine, the probes of all hosts at once would overflow the kernel's receive queue (`netdev_max_backlog`),
+/// and leave no CPU time to the components that write the rules.
+async fn sweep(hosts: &[Host], model: &Model, patience: Duration) -> Sweep {
+    let mut sweep = Sweep::default();
     let mut running = JoinSet::new();
-    for &(from, probe) in &probes {
-        let reached = from.probe(probe.1, probe.2);
-        running.spawn_on(async move { reached.await.then_some(probe) }, &from.runtime);
+
+    for from in hosts {
+        let mut missing = BTreeSet::new();
+        for (probe, is_allowed) in probes_from(from, hosts, model) {
+            let reached = from.probe(probe.1, probe.2);
+            running.spawn_on(async move { reached.await.then_some(probe) }, &from.runtime);
+            sweep.sent += 1;
+            if is_allowed {
+                sweep.allowed.insert(probe);
+                missing.insert(probe);
+            }
+        }
+
+        while !missing.is_empty() {
+            let Ok(Some(result)) = timeout(patience, running.join_next()).await else {
+                running.shutdown().await;
+                return sweep;
+            };
+            if let Some(probe) = result.unwrap() {
+                missing.remove(&probe);
+                sweep.arrived.insert(probe);
+            }
+        }
     }
-    loop {
-        let silence = if arrived.len() >= allowed.len() { Duration::from_millis(150) } else { patience };
-        let Ok(Some(result)) = timeout(silence, running.join_next()).await else { break };
-        arrived.extend(result.unwrap());
+
+    while let Ok(Some(result)) = timeout(FINAL_SILENCE, running.join_next()).await {
+        sweep.arrived.extend(result.unwrap());
     }
     running.shutdown().await;
-    (allowed, arrived, probes.len())
+    sweep
 }
 
 async fn packets_match_the_model(mode: ProxyMode, seeds: std::ops::Range<u64>) {
@@ -152,9 +181,9 @@ async fn packets_match_the_model(mode: ProxyMode, seeds: std::ops::Range<u64>) {
         // The first sweeps may meet the rules of the previous seed. Later ones wait longer, in case the machine is slow.
         for sweeps in 1.. {
             let patience = Duration::from_millis(1500) * sweeps;
-            let (allowed, arrived, total) = sweep(&hosts, &model, patience).await;
+            let Sweep { sent, allowed, arrived } = sweep(&hosts, &model, patience).await;
             if allowed == arrived {
-                denied += total - allowed.len();
+                denied += sent - allowed.len();
                 break;
             }
             assert!(

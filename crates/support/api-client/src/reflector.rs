@@ -242,14 +242,14 @@ impl SharedCache {
     }
 
     /// The waits are here because a closure in a method of `Informer` would compile `wait_for` again for each kind.
-    pub async fn wait_for_sync(&self) {
+    pub(crate) async fn wait_for_sync(&self) {
         let mut synced = self.synced.subscribe();
         if synced.wait_for(|synced| *synced).await.is_err() {
             unreachable!("the cache keeps the sender");
         }
     }
 
-    pub async fn wait_for_revision(&self, revision: u64) {
+    pub(crate) async fn wait_for_revision(&self, revision: u64) {
         let mut seen = self.revision.subscribe();
         if seen.wait_for(|seen| *seen >= revision).await.is_err() {
             unreachable!("the cache keeps the sender");

@@ -249,6 +249,7 @@ fn pods_reach_each_other(cluster: &LocalCluster) {
     let pods = cluster.pods("web");
     let nodes: BTreeSet<&str> = pods.iter().map(|pod| pod.node.as_str()).collect();
     assert_eq!(nodes.len(), 4, "one on each node: {pods:?}");
+    let names: BTreeSet<&str> = pods.iter().map(|pod| pod.name.as_str()).collect();
     let service = cluster.service();
     for from in &pods {
         let client = cluster.process(from, "client");
@@ -260,13 +261,14 @@ fn pods_reach_each_other(cluster: &LocalCluster) {
             assert!(seen.contains(&from.address), "{to:?} saw {seen} instead of {from:?}");
         }
         for place in [service.as_str(), "web", "web.default.svc.cluster.local"] {
+            // Endpoints are chosen at random. The chance that 80 requests miss one of four is below one in a billion.
             let line = format!(
-                "for i in $(seq 40); do timeout 5 wget -q -O - http://{place}/ || echo failed; done | sort -u"
+                "for i in $(seq 80); do timeout 5 wget -q -O - http://{place}/ || echo failed; done | sort -u"
             );
             let responses = cluster
                 .in_pod(from, &client, &line)
                 .unwrap_or_else(|error| panic!("{from:?} to {place}: {error}"));
-            assert_eq!(responses.lines().count(), 4, "from {from:?} to {place}: {responses}");
+            assert_eq!(responses.lines().collect::<BTreeSet<_>>(), names, "from {from:?} to {place}");
         }
     }
     let sizes = cluster.on("node-2", "ip -o link show skiff-pods; ip -o link show skiff-vxlan");

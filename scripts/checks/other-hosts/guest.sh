@@ -136,7 +136,10 @@ restricted_host() {
   eventually prints "PodNetworkProblem Ready" field $node "$true_conditions"
 
   step "the printed remedy works"
-  sed -n 's/.*Admit them: //p' /root/output | sh -ex
+  local remedy
+  remedy=$(sed -n 's/.*Admit them: //p' /root/output)
+  # In emulation, a reload can outlast firewall-cmd's wait for the reply. It still finishes, or the node keeps its condition.
+  sh -exc "$remedy" &>/root/output || grep "Did not receive a reply" /root/output || { cat /root/output; false; }
   eventually prints Ready field $node "$true_conditions"
   try_workloads
 

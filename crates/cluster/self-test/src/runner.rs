@@ -44,10 +44,12 @@ pub async fn run(node: TestedNode) {
 
 /// An earlier agent may have been killed during its test.
 async fn clean_up_if_disabled(node: &TestedNode) {
-    if node.is_enabled || wait_for_kubelet(node).await.is_none() {
+    if node.is_enabled {
         return;
     }
-    if let Err(error) = sandboxes::remove_all(node).await {
+
+    let Some(pods) = wait_for_kubelet(node).await else { return };
+    if let Err(error) = sandboxes::remove_all(node, &pods).await {
         tracing::warn!(%error, "failed to remove the pods of an earlier self-test");
     }
 }
@@ -156,7 +158,7 @@ async fn try_pods(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec
         checks.extend(traffic::check(node, pods, limit).await);
     }
 
-    let sandbox_removal = sandboxes::remove_all(node).await;
+    let sandbox_removal = sandboxes::remove_all(node, pods).await;
     if let Err(error) = sandbox_removal.and(image_removal) {
         checks.push(Check::new(PODS_CANNOT_START, Outcome::Postponed, &format!("removing a pod: {error:#}")));
     }

@@ -1,12 +1,17 @@
 //! The sandboxes of a test. They lack the labels of pods, so the kubelet leaves them alone.
 
+use std::io;
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
 use cri::messages::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, ListPodSandboxRequest, NamespaceMode,
     NamespaceOption, PodSandboxConfig, PodSandboxFilter, PodSandboxMetadata, RemovePodSandboxRequest,
     RunPodSandboxRequest, StopPodSandboxRequest, StringMap,
 };
+use host::cgroup::Limits;
 use kubelet::self_test_link::PodSettings;
+use tokio::time::{Instant, sleep};
 
 use crate::node::TestedNode;
 use crate::report::{Check, Outcome};
@@ -16,6 +21,10 @@ pub const LABEL: &str = "skiff.dev/self-test";
 /// Enough for a test and its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
 const MAX_SANDBOXES: usize = 8;
 const TOO_MANY_SANDBOXES: &str = "the pods of earlier tests are still there";
+
+/// How long a killed process may take to leave its cgroup, and how often that is checked.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Errors that say that the node is full. It has other conditions for that, or it is the scheduler's concern.
 const SHORTAGES: [&str; 6] = [
@@ -48,6 +57,12 @@ pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
 pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode) -> Result<Sandbox> {
     ensure!(list_ids(node).await?.len() < MAX_SANDBOXES, TOO_MANY_SANDBOXES);
 
+    // As for a pod, the parent cgroup must exist first. The runtime would create it without emptying a container's root
+    // cgroup, and the kernel would then refuse all processes below that root.
+    if let Err(error) = pods.cgroups.apply(&pods.cgroup_parent, &Limits::default()).await {
+        tracing::warn!(%error, cgroup = pods.cgroup_parent, "failed to create the self-test's cgroup");
+    }
+
     // The UID is random, since the runtime may still be working on a request of an agent that was killed.
     let uid = format!("self-test-{:x}", node.context.entropy.below(u64::MAX));
     let security =
@@ -72,8 +87,8 @@ pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode
     Ok(Sandbox { id: node.runtime.run_pod_sandbox(request).await?.pod_sandbox_id, config })
 }
 
-/// Removes the sandboxes of this test and of interrupted ones, with their containers.
-pub async fn remove_all(node: &TestedNode) -> Result<()> {
+/// Removes the sandboxes of this test and of interrupted ones, with their containers and their cgroup.
+pub async fn remove_all(node: &TestedNode, pods: &PodSettings) -> Result<()> {
     if let Some(policy) = &node.policy {
         policy.set_addresses(Vec::new());
     }
@@ -82,7 +97,27 @@ pub async fn remove_all(node: &TestedNode) -> Result<()> {
     for id in list_ids(node).await? {
         result = result.and(remove(node, id).await);
     }
-    result
+    result?;
+
+    // The test's results hold all the same, and the next test tries again.
+    if let Err(error) = remove_cgroup(pods).await {
+        tracing::warn!(%error, cgroup = pods.cgroup_parent, "failed to remove the self-test's cgroup");
+    }
+    Ok(())
+}
+
+/// A runtime that is killed while it creates a container forgets that container's cgroup, and any process in it.
+async fn remove_cgroup(pods: &PodSettings) -> io::Result<()> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        match pods.cgroups.remove(&pods.cgroup_parent).await {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy && Instant::now() < deadline => {
+                pods.cgroups.kill(&pods.cgroup_parent)?;
+                sleep(EXIT_POLL_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
 }
 
 async fn list_ids(node: &TestedNode) -> Result<Vec<String>> {

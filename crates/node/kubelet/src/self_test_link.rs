@@ -1,5 +1,6 @@
 //! What the kubelet and the node's self-test tell each other.
 
+use host::cgroup::Groups;
 use tokio::sync::watch;
 
 /// Clones share their channels.
@@ -14,8 +15,10 @@ pub struct SelfTestLink {
 /// What the kubelet asks of the runtime for every pod.
 #[derive(Clone, Debug)]
 pub struct PodSettings {
-    /// The cgroup above all pods.
+    /// The cgroup for the test's sandboxes, beside those of pods. The test creates and removes it.
     pub cgroup_parent: String,
+    /// The node's cgroups, with the runtime's driver.
+    pub cgroups: Groups,
     /// Whether containers get `memory.oom.group`.
     pub oom_group: bool,
     /// Whether they get the runtime's seccomp profile without asking for it.

@@ -224,7 +224,7 @@ impl Kubelet {
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
         node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
-        self.start_self_test(&node.cluster, &cgroups).await;
+        self.start_self_test(&node.cluster, &cgroups);
 
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
         let conditions = NodeConditions { pressure, shutting_down };
@@ -247,19 +247,13 @@ impl Kubelet {
         healthy
     }
 
-    async fn start_self_test(&self, cluster: &ClusterFacts, cgroups: &Groups) {
+    fn start_self_test(&self, cluster: &ClusterFacts, cgroups: &Groups) {
         let Some(link) = &self.config.self_test else { return };
-
-        // As for a pod, the parent cgroup must exist first. The runtime would create it without emptying a container's root
-        // cgroup, and the kernel would then refuse all processes below that root.
-        let cgroup_parent = self.groups.kubepods();
-        if let Err(error) = cgroups.apply(&cgroup_parent, &host::cgroup::Limits::default()).await {
-            tracing::warn!(%error, cgroup = cgroup_parent, "failed to create the pods' cgroup");
-        }
 
         let cni_config_dir = crate::paths::cni_config_dir_in(&self.config.data_dir);
         link.pod_settings.send_replace(Some(PodSettings {
-            cgroup_parent,
+            cgroup_parent: self.groups.self_test(),
+            cgroups: cgroups.clone(),
             oom_group: cluster.oom_group,
             seccomp_default: cluster.seccomp_default,
             cni_config_dir: self.config.reads_own_cni_directory().then_some(cni_config_dir),

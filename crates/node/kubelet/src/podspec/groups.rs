@@ -72,6 +72,11 @@ impl PodCgroupNames {
         self.driver().cgroup_path(&format!("{}/besteffort", self.root))
     }
 
+    /// The parent cgroup of the self-test's sandboxes.
+    pub(crate) fn self_test(&self) -> String {
+        self.driver().cgroup_path(&format!("{}/self-test", self.root))
+    }
+
     /// A pod's cgroup.
     pub fn pod_cgroup(&self, pod: &Pod) -> String {
         let class = match qos_class(pod) {

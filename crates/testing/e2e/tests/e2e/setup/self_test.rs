@@ -30,11 +30,16 @@ pub fn wait_until_passed(data_dir: &Path, text: &str) {
 
 /// Installs a wrapper of `program` that fails while the returned file exists.
 fn make_breakable(cluster: &mut Cluster, program: &str, arguments: &str) -> String {
+    make_breakable_with(cluster, program, arguments, "kill -9 $$")
+}
+
+/// The wrapper runs the shell command `fault`, in which `$real` is the program.
+fn make_breakable_with(cluster: &mut Cluster, program: &str, arguments: &str, fault: &str) -> String {
     let directory = cluster.state().join("programs");
     let switch = cluster.state().join(format!("broken-{program}")).display().to_string();
     let real = cluster.inside(&format!("command -v {program}"));
     let script = format!(
-        "#!/bin/sh\ncase $* in {arguments}) [ ! -e {switch} ] || kill -9 $$ ;; esac\nexec {real} \"$@\""
+        "#!/bin/sh\nreal={real}\ncase $* in {arguments}) [ ! -e {switch} ] || {{ {fault}; }} ;; esac\nexec $real \"$@\""
     );
     cluster.inside(&format!("echo '{script}' | install -D /dev/stdin {}/{program}", directory.display()));
     cluster.prefer(&directory);
@@ -65,6 +70,32 @@ fn a_node_that_starts_no_container_gets_no_pod_and_keeps_those_that_run() {
     cluster
         .wait_for(60, "node skiff-node", ".spec.taints[*].key", |keys| keys == "skiff.dev/pods-cannot-start");
     assert_eq!(cluster.get("node skiff-node")["spec"]["taints"][0]["effect"], "NoSchedule");
+}
+
+#[test]
+fn a_sandbox_that_the_runtime_forgets_leaves_no_cgroup_or_process() {
+    let mut cluster = Cluster::machine("self-test-forgotten", Form::Server).with_runtime(Runtime::Containerd);
+    let forgotten = cluster.state().join("forgotten");
+    // As when runc is killed before it has saved its state. Its second argument is that directory, and its last one the ID.
+    let forget = format!(
+        r#"for id; do :; done; $real "$@" && rm -r "$2/$id" && echo "$id" >>{}; exit 1"#,
+        forgotten.display()
+    );
+    let switch = make_breakable_with(&mut cluster, "runc", "--root*create*", &forget);
+    cluster.inside(&format!("touch {switch}"));
+    cluster.prepare();
+    cluster.start_control_plane();
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart");
+
+    cluster.inside(&format!("rm {switch}"));
+    wait_until_passed(&cluster.data(), "a second pod");
+
+    let cgroups =
+        cluster.inside(&format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*'", cluster.name()));
+    for id in std::fs::read_to_string(forgotten).expect("runc has created a sandbox").lines() {
+        assert!(!cgroups.contains(id), "the cgroup of {id} is left:\n{cgroups}");
+    }
+    assert_eq!(cluster.inside("pgrep --full '^[^ ]*runc init' || true"), "");
 }
 
 #[test]

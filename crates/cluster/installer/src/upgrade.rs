@@ -529,7 +529,6 @@ mod tests {
             ("#!/bin/sh\necho skiff v1", 0o644, "is not executable"),
         ];
         for (text, mode, wanted) in cases {
-            // Renamed, since a file that is open for writing in a child of another test cannot be run.
             host::files::write_atomic(&file, text.as_bytes(), mode).expect("a file");
             std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).expect("permissions");
             let printed = version_of(&file).await.unwrap_or_else(|error| format!("{error:#}"));

@@ -38,6 +38,7 @@ pub mod process;
 pub mod process_usage;
 pub mod remove;
 pub mod resolv_conf;
+mod spawn;
 pub mod system;
 pub mod tunables;
 pub mod wireguard;

@@ -8,6 +8,8 @@ use std::process::{ExitStatus, Stdio};
 
 use rustix::process::{Signal, set_parent_process_death_signal};
 
+use crate::spawn::spawn;
+
 /// A static executable for this machine's architecture, without any dependency on files.
 pub const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
@@ -30,7 +32,7 @@ pub async fn run_as(file: &Path, name: &str, argument: &str) -> io::Result<ExitS
     let runtime = tokio::runtime::Handle::current();
     std::thread::Builder::new().spawn(move || {
         let _entered = runtime.enter();
-        if started.send(offload::in_place(|| command.spawn())).is_ok() {
+        if started.send(spawn(&mut command)).is_ok() {
             let Err(_) = dropped.recv();
         }
     })?;

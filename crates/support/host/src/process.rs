@@ -1,5 +1,5 @@
-//! Child processes: commands, with a timeout and bounded output, and daemons that outlive Skiff. Nothing is retried
-//! here.
+//! Child processes: commands, with a timeout and bounded output, and daemons that outlive Skiff. A program that
+//! has started is never run again here.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,6 +16,8 @@ use offload::fs::File;
 use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+
+use crate::spawn::spawn;
 
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
@@ -192,8 +194,7 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .stdout(Stdio::piped())
         .stderr(if command.is_interactive { Stdio::inherit() } else { Stdio::piped() })
         .kill_on_drop(true);
-    // This returns once the program has been read from the disk.
-    let mut child = offload::in_place(|| process.spawn())?;
+    let mut child = spawn(&mut process)?;
 
     let (written, stdout, stderr, status) = tokio::join!(
         write_input(child.stdin.take(), &command.stdin),
@@ -323,7 +324,7 @@ impl Daemon {
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
 
         // Dropping the handle neither kills nor leaks: tokio reaps the child when it ends.
-        let child = offload::in_place(|| command.spawn())?;
+        let child = spawn(&mut command)?;
         let pid = child.id().ok_or_else(|| io::Error::other("the process has no ID"))?;
 
         // Until the handle is dropped, even a child that has exited keeps its entry in /proc.

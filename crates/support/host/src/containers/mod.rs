@@ -16,6 +16,8 @@ use std::process::Stdio;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
+use crate::spawn::spawn;
+
 /// `skiff-monitor`, a static executable that is built from `monitor/` together with this crate.
 pub fn monitor_program() -> std::io::Result<Vec<u8>> {
     static COMPRESSED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/monitor.z"));
@@ -50,7 +52,7 @@ pub fn spawn_monitor(
     command.args(args).current_dir(directory).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
 
     // tokio reaps the child when it exits.
-    offload::in_place(|| command.spawn())?;
+    spawn(&mut command)?;
     ours.set_nonblocking(true)?;
     tokio::net::UnixStream::from_std(ours)
 }

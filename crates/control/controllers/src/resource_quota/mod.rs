@@ -4,7 +4,7 @@
 //! Reads ResourceQuotas, pods, Services, PVCs, ResourceClaims and the metadata of all other kinds. Status writes are
 //! conditional. The API server charges a new object to the same status in the same transaction, so a concurrent charge
 //! fails the write and an earlier one is included in the count. Triggered by new quotas, and by objects that are
-//! deleted, finish or shrink.
+//! created, deleted, finish or shrink.
 
 mod plan;
 #[cfg(test)]
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use api_client::api::Object;
 use api_client::controller::Next;
-use api_client::informer::Informer;
+use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::quantity::{Notation, Quantity};
@@ -40,6 +40,8 @@ const WORKERS: usize = 5;
 const CACHE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Changes within this time cause one reconcile.
 const DEBOUNCE: Duration = Duration::from_millis(50);
+/// The same for new objects. Admission has charged nearly all of them, so counting them is not urgent.
+const CREATION_DEBOUNCE: Duration = Duration::from_secs(1);
 /// Counting a pod costs about as much as reading this many.
 const COST_PER_POD: usize = 5;
 /// The retry delay after a conflict with a concurrent charge.
@@ -98,8 +100,8 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
     let waker = QuotaWaker { queue: queue.clone(), quotas: informers.resource_quotas.clone() };
     let on_pod = waker.clone();
     informers.pods.on_change(move |change| {
-        if plan::may_release(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
-            on_pod.wake(change.latest().metadata.namespace.as_deref(), |_| true);
+        if plan::may_change_usage(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
+            on_pod.wake(change.latest().metadata.namespace.as_deref(), debounce_for(&change), |_| true);
         }
     });
     waker.clone().wake_on_change(&informers.services);
@@ -107,16 +109,17 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
 
     let on_claim = waker.clone();
     informers.resource_claims.on_change(move |change| {
-        if change.new.is_none() {
+        if change.old.is_none() || change.new.is_none() {
             let namespace = change.latest().metadata.namespace.as_deref();
-            on_claim.wake(namespace, |name| Evaluator::ResourceClaim.counts_toward(name));
+            on_claim
+                .wake(namespace, debounce_for(&change), |name| Evaluator::ResourceClaim.counts_toward(name));
         }
     });
 
     let on_class = waker.clone();
     informers.device_classes.on_change(move |_| {
         for quota in on_class.quotas.list() {
-            on_class.wake_if_limiting(&quota, &|name| Evaluator::ResourceClaim.counts_toward(name));
+            on_class.wake_if_limiting(&quota, DEBOUNCE, &|name| Evaluator::ResourceClaim.counts_toward(name));
         }
     });
 
@@ -124,16 +127,25 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
         let Some(kind @ Evaluator::Other(..)) = evaluator_for(watched) else { return };
         // A quota may be older than the CRD that it limits, and admits no object until it has been counted.
         for quota in waker.quotas.list() {
-            waker.wake_if_limiting(&quota, &|name| kind.counts_toward(name));
+            waker.wake_if_limiting(&quota, DEBOUNCE, &|name| kind.counts_toward(name));
         }
 
         let waker = waker.clone();
         watched.objects.on_change(Box::new(move |change| {
-            if change.new.is_none() {
-                waker.wake(change.latest().metadata().namespace.as_deref(), |name| kind.counts_toward(name));
+            if change.old.is_none() || change.new.is_none() {
+                let namespace = change.latest().metadata().namespace.as_deref();
+                waker.wake(namespace, debounce_for(&change), |name| kind.counts_toward(name));
             }
         }));
     });
+}
+
+/// How long after a change its quotas are counted.
+///
+/// Upstream ignores new objects. But one that is admitted before a quota's first count and stored after it is in neither
+/// the count nor a charge, and would be missing until the next resync.
+fn debounce_for<K: ?Sized>(change: &Change<'_, K>) -> Duration {
+    if change.old.is_none() { CREATION_DEBOUNCE } else { DEBOUNCE }
 }
 
 /// Queues the quotas that a change concerns.
@@ -144,27 +156,25 @@ struct QuotaWaker {
 }
 
 impl QuotaWaker {
-    /// Queues the quotas of a namespace in which an object was changed or deleted. Admission has charged new ones already.
+    /// Queues the quotas of a namespace in which an object was created, changed or deleted.
     fn wake_on_change<K: Object>(self, objects: &Informer<K>) {
         objects.on_change(move |change| {
-            if change.old.is_some() {
-                self.wake(change.latest().meta().namespace.as_deref(), |_| true);
-            }
+            self.wake(change.latest().meta().namespace.as_deref(), debounce_for(&change), |_| true);
         });
     }
 
     /// Queues the quotas of a namespace that limit a matching resource name.
-    fn wake(&self, namespace: Option<&str>, matches: impl Fn(&str) -> bool) {
+    fn wake(&self, namespace: Option<&str>, delay: Duration, matches: impl Fn(&str) -> bool) {
         let Some(namespace) = namespace else { return };
         for quota in self.quotas.in_namespace(namespace) {
-            self.wake_if_limiting(&quota, &matches);
+            self.wake_if_limiting(&quota, delay, &matches);
         }
     }
 
-    fn wake_if_limiting(&self, quota: &ResourceQuota, matches: &dyn Fn(&str) -> bool) {
+    fn wake_if_limiting(&self, quota: &ResourceQuota, delay: Duration, matches: &dyn Fn(&str) -> bool) {
         let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
         if hard.is_some_and(|hard| hard.keys().any(|name| matches(name))) {
-            self.queue.add_after(ObjectKey::of(quota), DEBOUNCE);
+            self.queue.add_after(ObjectKey::of(quota), delay);
         }
     }
 }

@@ -23,11 +23,10 @@ fn non_empty(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<Strin
     map.as_ref().filter(|map| !map.is_empty())
 }
 
-/// Whether a pod's change may lower its usage, now or soon. Admission has charged any increase.
-pub fn may_release(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
+/// Whether a pod's change may change its usage, now or soon.
+pub fn may_change_usage(old: Option<&PartialPod>, new: Option<&PartialPod>) -> bool {
     match (old, new) {
-        (_, None) => true,
-        (None, Some(_)) => false,
+        (None, _) | (_, None) => true,
         (Some(old), Some(new)) => {
             is_terminal(old) != is_terminal(new)
                 || is_deleting(old) != is_deleting(new)

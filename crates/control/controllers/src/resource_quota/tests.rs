@@ -68,7 +68,7 @@ fn new_quotas_are_detected() {
 }
 
 #[test]
-fn pod_changes_that_release_quota() {
+fn pod_changes_that_affect_quota() {
     let pod = |phase: &str, deleted: bool, generation: i64| -> PartialPod {
         let mut metadata = json!({"generation": generation});
         if deleted {
@@ -78,14 +78,14 @@ fn pod_changes_that_release_quota() {
     };
     let running = pod("Running", false, 1);
     for (old, new, want) in [
-        (None, Some(running.clone()), false),
+        (None, Some(running.clone()), true),
         (Some(running.clone()), None, true),
         (Some(pod("Pending", false, 1)), Some(running.clone()), false),
         (Some(running.clone()), Some(pod("Succeeded", false, 1)), true),
         (Some(running.clone()), Some(pod("Running", true, 1)), true),
         (Some(running), Some(pod("Running", false, 2)), true),
     ] {
-        assert_eq!(plan::may_release(old.as_ref(), new.as_ref()), want, "{old:?} {new:?}");
+        assert_eq!(plan::may_change_usage(old.as_ref(), new.as_ref()), want, "{old:?} {new:?}");
     }
 }
 
@@ -95,6 +95,6 @@ fn a_completed_resize_releases_quota() {
         let container = json!({"name": "c", "resources": {"requests": {"cpu": cpu}}});
         serde_json::from_value(json!({"status": {"containerStatuses": [container]}})).expect("a pod")
     };
-    assert!(plan::may_release(Some(&pod("2")), Some(&pod("1"))));
-    assert!(!plan::may_release(Some(&pod("2")), Some(&pod("2"))));
+    assert!(plan::may_change_usage(Some(&pod("2")), Some(&pod("1"))));
+    assert!(!plan::may_change_usage(Some(&pod("2")), Some(&pod("2"))));
 }

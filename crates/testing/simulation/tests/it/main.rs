@@ -4,6 +4,7 @@ mod bursts;
 mod checkers;
 mod collector;
 mod discovery;
+mod quotas;
 mod reconnection;
 mod refusals;
 mod unreadable;

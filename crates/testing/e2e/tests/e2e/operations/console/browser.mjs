@@ -533,6 +533,7 @@ test('a forecast shows what an edit, scaling and a deletion would do', async (co
   await Promise.all([page.waitForEvent('dialog').then((question) => question.accept()), press('Cancel', '#dialog')]);
 
   kubectl('create quota full --hard=pods=1');
+  kubectl("wait --for=jsonpath='{.status.used}' quota/full --timeout=60s");
   await visit(page, WEB);
   await press('Scale');
   await page.fill('#dialog input', '5');

@@ -20,7 +20,7 @@ const NEXT: &str = "..data_tmp";
 ///
 /// On a full disk it succeeds if the file is already as wanted, so that a start which repeats its writes needs no space.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    match offload::in_place(|| replace_file(path, bytes, mode)) {
+    match offload::replace_file(path, &temporary_path(path)?, bytes, mode) {
         Err(error) if is_disk_full(&error) && has_contents(path, bytes, mode) => Ok(()),
         outcome => outcome,
     }
@@ -35,24 +35,12 @@ fn has_contents(path: &Path, bytes: &[u8], mode: u32) -> bool {
     found.is_file() && found.mode() & 0o7777 == mode && fs::read(path).is_ok_and(|contents| contents == bytes)
 }
 
-fn replace_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
-    let directory = path.parent().ok_or_else(|| io::Error::other("the file path has no parent directory"))?;
+fn temporary_path(path: &Path) -> io::Result<PathBuf> {
     let name = path.file_name().ok_or_else(|| io::Error::other("the file path has no file name"))?;
     let mut temporary_name = std::ffi::OsString::from(".");
     temporary_name.push(name);
     temporary_name.push(".new");
-    let temporary = directory.join(temporary_name);
-
-    let mut file = File::options().create(true).write(true).truncate(true).mode(mode).open(&temporary)?;
-    file.set_permissions(Permissions::from_mode(mode))?;
-    if let Err(error) = file.write_all(bytes).and_then(|()| file.sync_all()) {
-        // A partial file would hold on to the last free blocks.
-        fs::remove_file(&temporary)?;
-        return Err(error);
-    }
-
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
+    Ok(path.with_file_name(temporary_name))
 }
 
 /// Creates a directory and its parents; the last one gets exactly this mode.
@@ -452,5 +440,23 @@ mod tests {
         assert_eq!(fs::read(&path).expect("there"), b"two");
         assert_eq!(fs::metadata(&path).expect("there").permissions().mode() & 0o777, 0o600);
         assert_eq!(fs::read_dir(dir.path()).expect("there").count(), 1, "nothing temporary is left");
+    }
+
+    #[test]
+    fn concurrent_writers_all_succeed() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = &dir.path().join("file");
+
+        std::thread::scope(|scope| {
+            for text in ["first", "second"] {
+                scope.spawn(move || {
+                    for _ in 0..25 {
+                        write_atomic(path, text.as_bytes(), 0o644).expect("written");
+                        let found = fs::read_to_string(path).expect("read");
+                        assert!(found == "first" || found == "second", "{found:?}");
+                    }
+                });
+            }
+        });
     }
 }

@@ -15,11 +15,14 @@ pub const PAUSE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/pause"));
 
 /// Writes the program to `file` and runs it with this name and argument, which it ignores. It is killed when the future is
 /// dropped or this process exits.
-#[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
-#[expect(unsafe_code, reason = "std offers no parent-death signal")]
 pub async fn run_as(file: &Path, name: &str, argument: &str) -> io::Result<ExitStatus> {
     crate::files::write_atomic(file, PAUSE, 0o700)?;
+    run_written(file, name, argument).await
+}
 
+#[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
+#[expect(unsafe_code, reason = "std offers no parent-death signal")]
+pub(crate) async fn run_written(file: &Path, name: &str, argument: &str) -> io::Result<ExitStatus> {
     let mut command = tokio::process::Command::new(file);
     command.arg0(name).arg(argument).env_clear().current_dir("/").kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());

@@ -89,10 +89,10 @@ mod tests {
     async fn the_pause_program_waits_for_its_file() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join("pause");
-        // The program is written under this name, and then renamed.
-        let mut writer = keep_busy(&directory.path().join(".pause.new"));
+        crate::files::write_atomic(&file, crate::pause::PAUSE, 0o700).expect("the program");
+        let mut writer = keep_busy(&file);
 
-        let running = crate::pause::run_as(&file, "marker", "--ignored");
+        let running = crate::pause::run_written(&file, "marker", "--ignored");
         let has_started = async {
             while !is_running(&file) {
                 tokio::time::sleep(Duration::from_millis(10)).await;

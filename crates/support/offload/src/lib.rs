@@ -11,6 +11,7 @@ pub mod fs;
 mod hand_off;
 mod locks;
 mod path;
+mod replace;
 mod slow_disk;
 #[cfg(test)]
 mod tests;
@@ -18,3 +19,4 @@ mod tests;
 pub use hand_off::{in_place, in_place_under_lock, renew_wait_budget, stop_helper};
 pub use locks::{IoMutex, IoMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 pub use path::PathExt;
+pub use replace::replace_file;

@@ -1,9 +1,9 @@
 //! Private files (mode 0600) that are replaced atomically: written to a temporary file, synced and renamed.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
-use offload::fs::{self, File};
+use offload::fs;
 
 use crate::error::PkiError;
 
@@ -25,24 +25,10 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
 }
 
 fn replace_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let directory =
-        path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    fs::create_dir_all_with_mode(directory, 0o700)?;
-
-    let temporary = temporary_path(path);
-    // Remove a leftover from a crash, so that the file gets this process's mode and owner.
-    match fs::remove_file(&temporary) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+    if let Some(directory) = path.parent() {
+        fs::create_dir_all_with_mode(directory, 0o700)?;
     }
-
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temporary)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    drop(file);
-
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
+    offload::replace_file(path, &temporary_path(path), bytes, 0o600)
 }
 
 fn temporary_path(path: &Path) -> PathBuf {
@@ -57,4 +43,27 @@ pub fn write_if_changed(path: &Path, text: &str) -> Result<(), PkiError> {
         return Ok(());
     }
     write(path, text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_writers_all_succeed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = &directory.path().join("key");
+
+        std::thread::scope(|scope| {
+            for text in ["first", "second"] {
+                scope.spawn(move || {
+                    for _ in 0..25 {
+                        write(path, text.as_bytes()).expect("written");
+                        let found = read(path).expect("read");
+                        assert!(matches!(found.as_deref(), Some("first" | "second")), "{found:?}");
+                    }
+                });
+            }
+        });
+    }
 }

@@ -1,5 +1,6 @@
 //! The node under test.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -35,6 +36,8 @@ pub struct TestedNode {
     pub policy: Option<SelfTestAccess>,
     /// The addresses that the built-in DNS serves, once that is known.
     pub dns_addresses: watch::Receiver<Option<Vec<IpAddr>>>,
+    /// The node's processes and components that keep failing, each with its cause.
+    pub failing_processes: watch::Receiver<BTreeMap<&'static str, String>>,
 }
 
 impl TestedNode {

@@ -106,6 +106,7 @@ async fn start_components(
         proxy: proxy_health.clone(),
         policy,
         dns_addresses: dns.served_addresses.subscribe(),
+        failing_processes: tokio::sync::watch::channel(Default::default()).1,
     };
     base.tasks.spawn_boxed(self_test::run(tested));
 

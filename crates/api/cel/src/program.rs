@@ -14,12 +14,10 @@ use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
 use crate::{ast, check, estimate, parse};
 
-const INSTANTIATION_FAILED: &str = "program instantiation failed";
-
 /// The first error that makes a stored policy or webhook unusable. Those of [`Program::check_instantiation`] do not:
-/// earlier releases stored such expressions, which fail only when the conversion is evaluated.
+/// earlier releases stored such expressions, which fail only when the conversion is evaluated. No other error of theirs is internal.
 pub fn fatal_error(errors: &Errors) -> Option<&FieldError> {
-    errors.iter().find(|error| !error.detail.starts_with(INSTANTIATION_FAILED))
+    errors.iter().find(|error| error.kind != api_machinery::field::ErrorKind::Internal)
 }
 
 /// The variables that an expression may use.
@@ -137,7 +135,7 @@ impl Program {
     /// Reports [`Program::instantiation_error`] as upstream does everywhere but in CRDs.
     pub fn check_instantiation(&self, path: &Path<'_>, errors: &mut Errors) {
         if let Some(error) = self.instantiation_error() {
-            errors.internal(path, format!("{INSTANTIATION_FAILED}: {error}"));
+            errors.internal(path, format!("program instantiation failed: {error}"));
         }
     }
 

@@ -16,7 +16,8 @@ pub struct Issue {
 /// The compile errors of an expression.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct CompileError {
-    text: String,
+    /// `None` if the source is too long to be repeated.
+    text: Option<String>,
     /// In source order.
     pub issues: Vec<Issue>,
 }
@@ -30,8 +31,7 @@ impl CompileError {
     pub(crate) fn new(source: &str, mut issues: Vec<Issue>) -> CompileError {
         issues.stable_sort_by_key(|issue| issue.offset);
         issues.truncate(MAX_ISSUES);
-        // A source that is refused for its length is not repeated.
-        let text = if source.len() > MAX_SOURCE { String::new() } else { source.to_owned() };
+        let text = (source.len() <= MAX_SOURCE).then(|| source.to_owned());
         CompileError { text, issues }
     }
 }
@@ -59,13 +59,14 @@ impl fmt::Display for CompileError {
             }
 
             // Upstream finds no line in an empty expression.
-            if self.text.is_empty() && issue.message.starts_with("Syntax error") {
+            if self.text.as_deref() == Some("") {
                 return write!(out, "ERROR: <input>:1:0: {}", issue.message);
             }
 
-            let (line, column) = line_and_column(&self.text, issue.offset);
+            let source = self.text.as_deref().unwrap_or_default();
+            let (line, column) = line_and_column(source, issue.offset);
             write!(out, "ERROR: <input>:{line}:{}: {}", column + 1, issue.message)?;
-            if let Some(text) = self.text.split('\n').nth(line - 1) {
+            if let Some(text) = source.split('\n').nth(line - 1) {
                 write!(out, "\n | {}\n | {}^", text.replace('\t', " "), ".".repeat(column))?;
             }
         }

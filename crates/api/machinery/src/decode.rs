@@ -52,6 +52,8 @@ pub struct Decoded {
     pub value: Value,
     /// `unknown field "spec.foo"`, `duplicate field "spec.bar"`, each once and in upstream's order.
     pub findings: Vec<String>,
+    /// How many of the first findings are about duplicate YAML keys.
+    pub duplicate_keys: usize,
 }
 
 /// A body that cannot be decoded.
@@ -66,7 +68,13 @@ pub enum DecodeError {
     /// More than [`MAX_DECODED_BYTES`] in memory.
     #[error("the body holds too many values")]
     TooMany,
-    /// Not JSON or not YAML.
+    /// A syntax error in JSON.
+    #[error("json parse error: {0}")]
+    Json(String),
+    /// Invalid YAML, or a value in it that does not fit.
+    #[error(transparent)]
+    Yaml(#[from] yaml::YamlError),
+    /// Any other defect.
     #[error("{0}")]
     Malformed(String),
 }
@@ -118,16 +126,14 @@ fn read_json(bytes: &[u8], schema: Option<View<'_>>, findings: Findings) -> Resu
     let mut reader = serde_json::Deserializer::from_slice(bytes);
     let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
     let value = seed.deserialize(&mut reader).and_then(|value| reader.end().map(|()| value));
-    with_findings(value.map_err(|error| classify_json_error(&error)), findings)
+    with_findings(value.map_err(|error| json_error(&error)), findings)
 }
 
-fn classify_json_error(error: &serde_json::Error) -> DecodeError {
-    match classify_error(error, error.is_eof()) {
-        DecodeError::Malformed(text) if !error.is_eof() => {
-            DecodeError::Malformed(format!("json parse error: {text}"))
-        }
-        other => other,
+fn json_error(error: &serde_json::Error) -> DecodeError {
+    if error.is_eof() {
+        return DecodeError::Malformed("unexpected end of JSON input".to_owned());
     }
+    DecodeError::Json(error.to_string())
 }
 
 /// Whether JSON nests deeper than [`MAX_DEPTH`]. This runs first, since unknown fields are skipped without being
@@ -153,23 +159,6 @@ pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     false
 }
 
-const TOO_DEEP: &str = "exceeded max depth";
-const TOO_MANY: &str = "too many values";
-
-/// The visitor's own errors come back as text in the deserializer's error.
-fn classify_error(error: &dyn fmt::Display, is_eof: bool) -> DecodeError {
-    let text = error.to_string();
-    if text.contains(TOO_DEEP) {
-        DecodeError::TooDeep
-    } else if text.contains(TOO_MANY) {
-        DecodeError::TooMany
-    } else if is_eof {
-        DecodeError::Malformed("unexpected end of JSON input".to_owned())
-    } else {
-        DecodeError::Malformed(text)
-    }
-}
-
 /// Reads YAML as upstream does; see [`mod@yaml`].
 pub fn yaml(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
     yaml::decode(bytes, schema)
@@ -180,7 +169,10 @@ fn with_findings(
     findings: RefCell<Findings>,
 ) -> Result<Decoded, DecodeError> {
     let findings = findings.into_inner();
-    value.map(|value| Decoded { value, findings: findings.into_list() })
+    if let Some(limit) = findings.exceeded_limit {
+        return Err(limit);
+    }
+    value.map(|value| Decoded { value, findings: findings.into_list(), duplicate_keys: 0 })
 }
 
 /// Whether a value is nested too deeply to be stored, such as after a patch.
@@ -231,6 +223,8 @@ pub(crate) struct Findings {
     list: Vec<(Pass, String)>,
     seen: BTreeSet<String>,
     memory: MemoryBudget,
+    /// Why the visitor gave up. A deserializer's own error could carry that only as text.
+    exceeded_limit: Option<DecodeError>,
     is_custom_resource: bool,
     allows_reserved_key: bool,
 }
@@ -315,7 +309,11 @@ impl<'de> DeserializeSeed<'de> for ValueSeed<'_> {
 
 impl ValueSeed<'_> {
     fn child_depth<E: de::Error>(&self) -> Result<usize, E> {
-        if self.depth >= MAX_DEPTH { Err(E::custom(TOO_DEEP)) } else { Ok(self.depth + 1) }
+        if self.depth >= MAX_DEPTH { Err(self.give_up(DecodeError::TooDeep)) } else { Ok(self.depth + 1) }
+    }
+
+    fn give_up<E: de::Error>(&self, limit: DecodeError) -> E {
+        E::custom(self.findings.borrow_mut().exceeded_limit.insert(limit))
     }
 }
 
@@ -373,7 +371,8 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
             let Some(item) = items.next_element_seed(seed)? else {
                 return Ok(Value::Array(list));
             };
-            self.findings.borrow_mut().memory.charge_item().map_err(de::Error::custom)?;
+            let charged = self.findings.borrow_mut().memory.charge_item();
+            charged.map_err(|limit| self.give_up::<A::Error>(limit))?;
             list.push(item);
         }
     }
@@ -413,7 +412,7 @@ impl<'de> Visitor<'de> for ValueSeed<'_> {
                 && self.schema.zip(schema).is_some_and(|(parent, schema)| null_is_absence(parent, schema));
             if !is_absent {
                 let charged = self.findings.borrow_mut().memory.charge_field(entry.key(), others);
-                charged.map_err(de::Error::custom)?;
+                charged.map_err(|limit| self.give_up::<A::Error>(limit))?;
                 *entry.or_insert(Value::Null) = value;
             } else if let Entry::Occupied(earlier) = entry {
                 earlier.remove();

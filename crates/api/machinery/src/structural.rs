@@ -39,20 +39,26 @@ impl FieldValidation {
 
     /// The warnings for the response, or the error. `kind` and `version` are the object's.
     pub fn evaluate(self, findings: Vec<String>, kind: &str, version: &str) -> Result<Vec<String>, ApiError> {
+        self.evaluate_with_duplicate_keys(findings, 0, kind, version)
+    }
+
+    /// The same for findings that begin with [duplicate YAML keys](crate::decode::Decoded::duplicate_keys).
+    pub fn evaluate_with_duplicate_keys(
+        self,
+        findings: Vec<String>,
+        duplicate_keys: usize,
+        kind: &str,
+        version: &str,
+    ) -> Result<Vec<String>, ApiError> {
         match self {
-            FieldValidation::Strict if !findings.is_empty() => Err(strict_error(&findings, kind, version)),
+            FieldValidation::Strict if !findings.is_empty() => Err(ApiError::bad_request(format!(
+                "{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}",
+                crate::decode::yaml::strict_message(&findings, duplicate_keys)
+            ))),
             FieldValidation::Strict | FieldValidation::Ignore => Ok(Vec::new()),
             FieldValidation::Warn => Ok(findings),
         }
     }
-}
-
-/// Upstream's 400 for a body with unknown or duplicate fields.
-pub fn strict_error(findings: &[String], kind: &str, version: &str) -> ApiError {
-    ApiError::bad_request(format!(
-        "{kind} in version {version:?} cannot be handled as a {kind}: strict decoding error: {}",
-        crate::decode::yaml::strict_message(findings)
-    ))
 }
 
 /// Removes unknown and null fields, as decoding does, and returns the unknown ones.

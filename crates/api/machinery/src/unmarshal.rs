@@ -173,8 +173,7 @@ fn summarize_body(body: &[u8]) -> String {
 
 /// The 400 for a JSON body whose kind cannot be read. `body` is `None` if it must not be quoted.
 pub fn unrecognized(kind: &str, body: Option<&[u8]>, error: DecodeError) -> ApiError {
-    let DecodeError::Malformed(why) = error else { return error.into() };
-    let why = why.strip_prefix("json parse error: ").unwrap_or(&why);
+    let (DecodeError::Json(why) | DecodeError::Malformed(why)) = error else { return error.into() };
     let quoted = body.map_or_else(|| "<redacted>".to_owned(), summarize_body);
 
     ApiError::bad_request(format!(

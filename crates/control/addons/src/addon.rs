@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use tokio::time::Instant;
 
 use crate::api::{ADDON_KEY, Location, ObjectClient};
@@ -182,14 +182,8 @@ impl Addon {
             metadata.remove("namespace");
         }
 
-        let applied = client.apply(&location.path, &document.body).await.map_err(|error| {
-            // A type error quotes the value, which must not reach logs and events.
-            match error.to_string().split_once(", got ") {
-                Some((problem, _)) if document.reference.kind == "Secret" => anyhow!("{problem}"),
-                _ => error,
-            }
-        });
-        let version = applied?.resource_version;
+        // The API server leaves a Secret's values out of its errors, so they may reach logs and events.
+        let version = client.apply(&location.path, &document.body).await?.resource_version;
 
         if let Some(job) = job {
             // At once, because the Job may be over and gone before the rest of the file is applied.

@@ -151,7 +151,8 @@ impl StatusManager {
             }
             // A UID conflict means that another pod has the name by now.
             Ok(Err(kube::Error::Api(status))) if matches!(status.code, 404 | 409 | 422) => {
-                if status.code == 404 || status.message.contains("uid") {
+                let mut causes = status.details.iter().flat_map(|details| &details.causes);
+                if status.code == 404 || causes.any(|cause| cause.field == "metadata.uid") {
                     WriteResult::Gone
                 } else {
                     WriteResult::Failed(anyhow!("{}", status.message))

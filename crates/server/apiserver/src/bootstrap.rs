@@ -123,12 +123,11 @@ pub(crate) fn resolve_kind(
     {
         return Ok((resource.clone(), objects));
     }
-    Err(bootstrap_error(desired, "the kind is not served"))
+    Err(StartError::Bootstrap { what: describe(desired), error: "the kind is not served".to_owned() })
 }
 
-fn bootstrap_error(desired: &Value, error: impl ToString) -> StartError {
-    let what = format!("{} {}", meta::kind(desired), meta::name(desired));
-    StartError::Bootstrap { what, error: error.to_string() }
+fn describe(object: &Value) -> String {
+    format!("{} {}", meta::kind(object), meta::name(object))
 }
 
 /// Recreates an object whenever it is deleted.
@@ -181,7 +180,7 @@ async fn ensure_at_start(bootstrap: Bootstrap, desired: Value) -> Result<(), Sta
 
     // On a slow machine, a write times out if it needs a watch cache that is still behind the store.
     for _ in 0..MAX_LAGGING_RETRIES {
-        if !result.as_ref().is_err_and(|error| error.to_string().contains("Too large resource version")) {
+        if !matches!(result, Err(StartError::CacheBehind { .. })) {
             break;
         }
         result = ensure(&bootstrap, &desired).await;
@@ -246,7 +245,7 @@ async fn create_or_update(bootstrap: &Bootstrap, desired: &Value) -> Result<(), 
     {
         return Ok(());
     }
-    Err(bootstrap_error(desired, error))
+    Err(StartError::of_request(describe(desired), &error))
 }
 
 fn collection_path(resource: &Resource, namespace: &str) -> String {

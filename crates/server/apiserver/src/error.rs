@@ -19,4 +19,29 @@ pub enum StartError {
         /// The cause.
         error: String,
     },
+    /// The same, because a watch cache is still behind the store. Another attempt may succeed.
+    #[error("failed to write {what}: {error}")]
+    CacheBehind {
+        /// Its kind and name.
+        what: String,
+        /// The cause.
+        error: String,
+    },
 }
+
+impl StartError {
+    /// For a request that failed to write the bootstrap object `what`.
+    pub(crate) fn of_request(what: String, failure: &kube::Error) -> Self {
+        let error = failure.to_string();
+        if let kube::Error::Api(status) = failure
+            && let Some(details) = &status.details
+            && details.causes.iter().any(|cause| cause.reason == RESOURCE_VERSION_TOO_LARGE)
+        {
+            return Self::CacheBehind { what, error };
+        }
+        Self::Bootstrap { what, error }
+    }
+}
+
+/// The cause that marks a request for a resource version which the watch cache has not reached.
+pub(crate) const RESOURCE_VERSION_TOO_LARGE: &str = "ResourceVersionTooLarge";

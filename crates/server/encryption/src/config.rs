@@ -85,7 +85,7 @@ impl Configuration {
         let text = yaml::text(bytes)?;
         let decoded = decode::yaml(bytes, None)?;
         if !decoded.findings.is_empty() {
-            bail!(yaml::strict_message(&decoded.findings));
+            bail!(yaml::strict_message(&decoded.findings, decoded.duplicate_keys));
         }
         if decoded.value.is_null() {
             bail!("the file is empty");

@@ -3,6 +3,7 @@
 //! This is stricter than decoding: unknown fields are refused, since no manager could own them.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use serde_json::Value;
 
@@ -10,26 +11,67 @@ use super::typed::element_of;
 use crate::decode::is_closed;
 use crate::schema::{Kind, ListType, View};
 
-/// All errors as one message, or `None` if the value is valid.
-pub(super) fn schema_violations(value: &Value, schema: View<'_>) -> Option<String> {
+/// A part of a value that does not fit its schema.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Violation {
+    path: String,
+    problem: String,
+    /// What is there instead of the expected type. It may quote the value.
+    found: Option<String>,
+}
+
+/// All that is wrong with a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violations(Vec<Violation>);
+
+impl Violations {
+    /// Replaces the quoted values.
+    pub fn redact(&mut self, placeholder: &str) {
+        for found in self.0.iter_mut().filter_map(|violation| violation.found.as_mut()) {
+            placeholder.clone_into(found);
+        }
+    }
+}
+
+impl fmt::Display for Violations {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let is_list = self.0.len() > 1;
+        if is_list {
+            out.write_str("errors:")?;
+        }
+
+        for Violation { path, problem, found } in &self.0 {
+            if is_list {
+                out.write_str("\n  ")?;
+            }
+            if !path.is_empty() {
+                write!(out, "{path}: ")?;
+            }
+            out.write_str(problem)?;
+            if let Some(found) = found {
+                write!(out, ", got {found}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// `None` if the value is valid.
+pub(super) fn schema_violations(value: &Value, schema: View<'_>) -> Option<Violations> {
     let mut errors = Vec::new();
     collect_violations(value, schema, &mut String::new(), &mut errors);
-    match errors.as_slice() {
-        [] => None,
-        [only] => Some(only.clone()),
-        several => Some(format!("errors:\n  {}", several.join("\n  "))),
-    }
+    if errors.is_empty() { None } else { Some(Violations(errors)) }
 }
 
 const MAX_ERRORS: usize = 100;
 
-fn add_violation(path: &str, message: String, errors: &mut Vec<String>) {
+fn add_violation(path: &str, problem: String, found: Option<String>, errors: &mut Vec<Violation>) {
     if errors.len() < MAX_ERRORS {
-        errors.push(if path.is_empty() { message } else { format!("{path}: {message}") });
+        errors.push(Violation { path: path.to_owned(), problem, found });
     }
 }
 
-fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<String>) {
+fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors: &mut Vec<Violation>) {
     let parent_len = path.len();
     match (schema.kind(), value) {
         (_, Value::Null) | (Kind::Any, _) => {}
@@ -40,7 +82,7 @@ fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors
                 match schema.field(name) {
                     Some(inner) => collect_violations(value, inner, path, errors),
                     None if is_closed(schema) => {
-                        add_violation(path, "field not declared in schema".to_owned(), errors);
+                        add_violation(path, "field not declared in schema".to_owned(), None, errors);
                     }
                     None => {}
                 }
@@ -51,8 +93,8 @@ fn collect_violations(value: &Value, schema: View<'_>, path: &mut String, errors
             collect_item_violations(items, schema, schema.arena.view(*inner), path, errors);
         }
         (kind, value) => {
-            if let Some(text) = type_mismatch_message(kind, value) {
-                add_violation(path, text, errors);
+            if let Some((expected, found)) = type_mismatch(kind, value) {
+                add_violation(path, format!("expected {expected}"), Some(found), errors);
             }
         }
     }
@@ -63,7 +105,7 @@ fn collect_item_violations(
     list: View<'_>,
     item_schema: View<'_>,
     path: &mut String,
-    errors: &mut Vec<String>,
+    errors: &mut Vec<Violation>,
 ) {
     let parent_len = path.len();
     let mut seen = BTreeSet::new();
@@ -74,12 +116,12 @@ fn collect_item_violations(
             let element = match element_of(item, list) {
                 Ok(element) => element,
                 // As upstream, the rest of the list is not checked.
-                Err(error) => return add_violation(path, format!("element {index}: {error}"), errors),
+                Err(error) => return add_violation(path, format!("element {index}: {error}"), None, errors),
             };
 
             let text = element.to_string();
             if !seen.insert(element) {
-                add_violation(path, format!("duplicate entries for key {text}"), errors);
+                add_violation(path, format!("duplicate entries for key {text}"), None, errors);
             }
             path.push_str(&text);
         }
@@ -89,7 +131,8 @@ fn collect_item_violations(
     }
 }
 
-fn type_mismatch_message(kind: &Kind, value: &Value) -> Option<String> {
+/// The expected type, and what was found.
+fn type_mismatch(kind: &Kind, value: &Value) -> Option<(&'static str, String)> {
     let shown = match value {
         Value::String(text) => text.clone(),
         other => other.to_string(),
@@ -100,14 +143,12 @@ fn type_mismatch_message(kind: &Kind, value: &Value) -> Option<String> {
         | (Kind::Integer | Kind::Number, Value::Number(_))
         | (Kind::Boolean, Value::Bool(_))
         | (Kind::IntOrString | Kind::Quantity, Value::String(_) | Value::Number(_)) => None,
-        (Kind::String, _) => Some(format!("expected string, got &value.valueUnstructured{{Value:{shown}}}")),
-        (Kind::Integer | Kind::Number, _) => {
-            Some(format!("expected numeric (int or float), got {}", go_type(value)))
-        }
-        (Kind::Boolean, _) => Some(format!("expected boolean, got &{{{shown}}}")),
-        (Kind::Array(_), _) => Some(format!("expected list, got &{{{shown}}}")),
-        (Kind::Object(_) | Kind::Map(_), _) => Some(format!("expected map, got &{{{shown}}}")),
-        _ => Some(format!("expected any scalar, got &{{{shown}}}")),
+        (Kind::String, _) => Some(("string", format!("&value.valueUnstructured{{Value:{shown}}}"))),
+        (Kind::Integer | Kind::Number, _) => Some(("numeric (int or float)", go_type(value).to_owned())),
+        (Kind::Boolean, _) => Some(("boolean", format!("&{{{shown}}}"))),
+        (Kind::Array(_), _) => Some(("list", format!("&{{{shown}}}"))),
+        (Kind::Object(_) | Kind::Map(_), _) => Some(("map", format!("&{{{shown}}}"))),
+        _ => Some(("any scalar", format!("&{{{shown}}}"))),
     }
 }
 

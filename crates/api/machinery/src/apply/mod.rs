@@ -128,8 +128,8 @@ pub enum ApplyError {
     NotTyped {
         /// `NAMESPACE/NAME; GROUP/VERSION, Kind=KIND`.
         object: String,
-        /// The schema violation.
-        why: String,
+        /// The schema violations.
+        why: check::Violations,
     },
     /// The apply configuration sets `managedFields`.
     #[error("metadata.managedFields must be nil")]

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use api_client::options::{ConfigFile, read_yaml};
-use api_machinery::decode::yaml;
+use api_machinery::decode::{DecodeError, yaml};
 use api_machinery::patch::merge;
 use serde_json::{Value, json};
 use small_code::StableSort;
@@ -63,10 +63,12 @@ fn check_flag(document: &Value) -> Result<()> {
     let Err(error) = yaml::from_str::<KubeletConfiguration>(&document.to_string()) else { return Ok(()) };
 
     // The user typed a flag, so the position in the document means nothing to them.
-    let message = error.to_string().replacen("yaml: line 1: ", "", 1);
-    match message.split_once(": ") {
-        Some((field, reason)) if document.get(field).is_some() => bail!("{reason}"),
-        _ => bail!("{message}"),
+    match error {
+        DecodeError::Yaml(error) if error.key.as_ref().is_some_and(|key| document.get(key).is_some()) => {
+            bail!("{}", error.message)
+        }
+        DecodeError::Yaml(error) => bail!("{}", error.problem()),
+        other => Err(other.into()),
     }
 }
 

@@ -124,7 +124,7 @@ fn decode_manifest(bytes: &[u8], config: &Config) -> Result<Pod, ManifestError> 
         text.push('\n');
     }
 
-    let Decoded { value, findings } =
+    let Decoded { value, findings, .. } =
         decode::yaml(text.as_bytes(), None).map_err(|error| ManifestError::Syntax(error.to_string()))?;
     for finding in findings {
         tracing::warn!(pod = value["metadata"]["name"].as_str(), finding, "static pod manifest is ambiguous");

@@ -23,10 +23,8 @@ pub fn default_service_cidr(allocator: &ServiceAllocator) -> Value {
 
 /// Sets the `Ready` condition if it is missing: the first Services need addresses before any controller runs.
 pub async fn declare_ready(context: &ControllerContext, wanted: &Value) -> Result<(), StartError> {
-    let failed = |error: kube::Error| StartError::Bootstrap {
-        what: format!("the status of ServiceCIDR {NAME}"),
-        error: error.to_string(),
-    };
+    let failed =
+        |error: kube::Error| StartError::of_request(format!("the status of ServiceCIDR {NAME}"), &error);
 
     let mut object: Value =
         context.client.request(json_request("GET", PATH, &Value::Null)).await.map_err(failed)?;

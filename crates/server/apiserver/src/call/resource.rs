@@ -123,7 +123,7 @@ impl ResourceCall {
 
     /// Whether an error says that the requested object is missing, and not another one such as its namespace.
     pub fn is_not_found(&self, error: &ApiError) -> bool {
-        error.code() == 404 && error.message() == self.not_found().message()
+        error.code() == 404 && error.details() == self.not_found().details()
     }
 
     /// The objects that a list, watch or collection delete selects.

@@ -115,14 +115,14 @@ pub fn object(
     };
 
     let schema = Some(resource.schema.view());
-    let Decoded { mut value, findings } = match body.media.as_str() {
+    let Decoded { mut value, findings, duplicate_keys } = match body.media.as_str() {
         PROTOBUF => {
             let decoded = api_protobuf::decode_request(&body.bytes, resource)?;
             // Upstream does not validate the fields of protobuf, so even `Strict` only warns.
             if validation != FieldValidation::Ignore {
                 warnings.extend(decoded.unknown_field);
             }
-            Decoded { value: decoded.object, findings: Vec::new() }
+            Decoded { value: decoded.object, ..Decoded::default() }
         }
         _ if body_format(body)? == Format::Json => decode::json(&body.bytes, schema).map_err(unrecognized)?,
         _ => decode::yaml(&body.bytes, schema).map_err(|error| redact::syntax_error(resource, error))?,
@@ -139,7 +139,7 @@ pub fn object(
     let (value, empty) = unmarshal_typed(resource, value, old).map_err(|why| {
         ApiError::bad_request(format!("{kind} in version {version:?} cannot be handled as a {kind}: {why}"))
     })?;
-    warnings.extend(validation.evaluate(findings, kind, version)?);
+    warnings.extend(validation.evaluate_with_duplicate_keys(findings, duplicate_keys, kind, version)?);
 
     telemetry::request_object(&value, &|object| {
         // No memory is reserved for larger defaults yet.

@@ -1,6 +1,8 @@
 //! Keeps the values of Secrets out of error messages, which end up in terminals, CI logs and events.
 
+use api_machinery::apply::ApplyError;
 use api_machinery::decode::DecodeError;
+use api_machinery::decode::yaml::YamlError;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 
@@ -14,24 +16,22 @@ pub fn is_secret(resource: &Resource) -> bool {
 /// Reduces a YAML error to its line number: the parser quotes scalars, tags and aliases. JSON errors quote nothing.
 pub fn syntax_error(resource: &Resource, error: DecodeError) -> DecodeError {
     match error {
-        DecodeError::Malformed(text) if is_secret(resource) && text.starts_with("yaml:") => {
-            let line =
-                text.strip_prefix("yaml: line ").and_then(|rest| rest.split(':').next()?.parse::<u32>().ok());
+        DecodeError::Yaml(YamlError { line, .. }) if is_secret(resource) => {
             let position = line.map(|line| format!(" at line {line}")).unwrap_or_default();
-            DecodeError::Malformed(format!("yaml: invalid syntax or value{position}: {REDACTED}"))
+            YamlError::new(format_args!("invalid syntax or value{position}: {REDACTED}")).into()
         }
         other => other,
     }
 }
 
-/// Cuts a server-side apply error off before the first value that it quotes.
-pub fn apply_error(resource: &Resource, error: ApiError) -> ApiError {
-    match error.message().split_once(", got ") {
-        Some((expected, _)) if is_secret(resource) => {
-            ApiError::new(error.reason(), format!("{expected}, got {REDACTED}")).with_code(error.code())
-        }
-        _ => error,
+/// Replaces the values that a server-side apply error quotes.
+pub fn apply_error(resource: &Resource, mut error: ApplyError) -> ApiError {
+    if let ApplyError::NotTyped { why, .. } = &mut error
+        && is_secret(resource)
+    {
+        why.redact(REDACTED);
     }
+    error.into()
 }
 
 /// Replaces a strategic merge patch error, which may quote parts of the patch.

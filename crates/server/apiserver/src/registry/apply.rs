@@ -99,7 +99,7 @@ fn merge_applied(
 ) -> Result<DesiredObject, ApiError> {
     let merged = field_manager
         .apply(live, applied, force)
-        .map_err(|error| redact::apply_error(&call.resource, error.into()))?;
+        .map_err(|error| redact::apply_error(&call.resource, error))?;
     let (object, empty) = decode::check_applied(&call.stored, merged.object)?;
     Ok(DesiredObject { object, empty, managed_fields: Some(merged.tracked) })
 }
@@ -114,7 +114,7 @@ fn decode_applied(
 ) -> Result<Value, ApiError> {
     let parsed = format::yaml(&body.bytes, None).map_err(|error| redact::syntax_error(&call.resource, error));
     let decoded = match parsed {
-        Err(format::DecodeError::Malformed(why)) => {
+        Err(format::DecodeError::Yaml(why)) => {
             return Err(ApiError::bad_request(format!(
                 "error decoding YAML: error converting YAML to JSON: {why}"
             )));
@@ -123,7 +123,7 @@ fn decode_applied(
     };
 
     if validation == FieldValidation::Strict && !decoded.findings.is_empty() {
-        let findings = format::yaml::strict_message(&decoded.findings);
+        let findings = format::yaml::strict_message(&decoded.findings, decoded.duplicate_keys);
         return Err(ApiError::bad_request(format!(
             "error strict decoding YAML: error converting YAML to JSON: {findings}"
         )));
@@ -138,7 +138,7 @@ fn decode_applied(
     // Errors name the object as the request did.
     if lens.is_whole() && meta::name(&applied).is_empty() {
         validate_against_schema(&applied, resource.schema.view(), &resource.api_version())
-            .map_err(|error| redact::apply_error(resource, error.into()))?;
+            .map_err(|error| redact::apply_error(resource, error))?;
     }
 
     meta::set_name(&mut applied, &call.info.name);

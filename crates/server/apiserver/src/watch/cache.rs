@@ -622,7 +622,7 @@ fn is_person(user: &UserInfo) -> bool {
 fn too_large_resource_version(requested: u64, current: u64) -> ApiError {
     ApiError::timeout(format_args!("Too large resource version: {requested}, current: {current}"), 1)
         .with_cause(Cause {
-            reason: "ResourceVersionTooLarge".to_owned(),
+            reason: crate::error::RESOURCE_VERSION_TOO_LARGE.to_owned(),
             message: "Too large resource version".to_owned(),
             field: String::new(),
         })

@@ -354,7 +354,15 @@ pub(crate) struct Attempts<'a> {
     failures: usize,
     backoff: Backoff,
     /// The last failure of each member.
-    errors: BTreeMap<Arc<str>, String>,
+    errors: BTreeMap<Arc<str>, AttemptError>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum AttemptError {
+    #[error("no response within {0:.1?}")]
+    Overdue(Duration),
+    #[error("{0}")]
+    Failed(String),
 }
 
 impl<'a> Attempts<'a> {
@@ -407,9 +415,8 @@ impl<'a> Attempts<'a> {
         self.cluster.avoid(member, false);
 
         // An earlier failure's reason is more useful than a timeout.
-        if self.errors.get(&member.address).is_none_or(|why| why.starts_with("no response")) {
-            self.errors
-                .insert(member.address.clone(), format!("no response within {:.1?}", self.began.elapsed()));
+        if self.errors.get(&member.address).is_none_or(|why| matches!(why, AttemptError::Overdue(_))) {
+            self.errors.insert(member.address.clone(), AttemptError::Overdue(self.began.elapsed()));
         }
     }
 
@@ -417,7 +424,7 @@ impl<'a> Attempts<'a> {
         tracing::debug!(member = %member.address, failure = failure.message(), "etcd request failed");
         self.failures += 1;
         self.cluster.avoid(member, matches!(failure, Failure::Refused(_)));
-        self.errors.insert(member.address.clone(), failure.message());
+        self.errors.insert(member.address.clone(), AttemptError::Failed(failure.message()));
     }
 
     /// Why the call failed, by member.

@@ -219,11 +219,13 @@ fn is_headless(spec: &At) -> bool {
 
 /// Drops the errors about malformed addresses that the stored Service already has, at any index.
 fn allow_known_addresses(old: &At, errors: &mut Errors) {
-    let known: Vec<String> = old.get("clusterIPs").texts().map(api_machinery::field::go_quote).collect();
+    let stored = old.get("clusterIPs");
+    let malformed = stored.texts().filter(|ip| check::parse_sloppy_ip(ip).is_none());
+    let known: Vec<String> = malformed.map(api_machinery::field::go_quote).collect();
+
     errors.retain(|error| {
-        let is_malformed =
-            error.field.starts_with("spec.clusterIPs[") && error.detail.starts_with("must be a valid IP");
-        !is_malformed || error.value.as_ref().is_none_or(|value| !known.contains(value))
+        !error.field.starts_with("spec.clusterIPs[")
+            || error.value.as_ref().is_none_or(|value| !known.contains(value))
     });
 }
 

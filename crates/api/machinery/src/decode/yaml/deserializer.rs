@@ -1,36 +1,13 @@
 //! A document's tree as a serde deserializer. Errors carry the line and the key of the innermost node.
 
 use std::borrow::Cow;
-use std::fmt;
 
 use serde::de::value::{MapAccessDeserializer, SeqDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, IntoDeserializer, MapAccess, Visitor};
 
+use super::error::YamlError as Error;
 use super::scalar::{Resolved, whole_float_as_integer};
 use super::tree::{Content, Node};
-
-#[derive(Debug)]
-pub(super) struct Error {
-    message: String,
-    line: Option<usize>,
-    key: Option<String>,
-}
-
-impl fmt::Display for Error {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let line = self.line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        let key = self.key.as_ref().map(|key| format!("{key}: ")).unwrap_or_default();
-        write!(out, "yaml: {line}{key}{}", self.message)
-    }
-}
-
-impl std::error::Error for Error {}
-
-impl de::Error for Error {
-    fn custom<T: fmt::Display>(message: T) -> Self {
-        Self { message: message.to_string(), line: None, key: None }
-    }
-}
 
 impl<'a> Node<'a> {
     fn is_null(&self) -> bool {

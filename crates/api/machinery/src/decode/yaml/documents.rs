@@ -31,9 +31,8 @@ pub fn documents(bytes: &[u8]) -> Result<Vec<ManifestDocument>, DecodeError> {
         let line = first_line + offset;
 
         let remark = invisible_character_remark(chunk, first_line);
-        let value = super::read_single_document(chunk).map_err(|error| {
-            DecodeError::Malformed(locate_in_file(&error.to_string(), first_line, line) + &remark)
-        })?;
+        let value = super::read_single_document(chunk)
+            .map_err(|error| DecodeError::Malformed(locate_in_file(&error, first_line, line) + &remark))?;
         documents.push(ManifestDocument { line, value, remark });
     }
     Ok(documents)
@@ -45,7 +44,7 @@ fn text_with_lines(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         let valid = bytes.utf8_chunks().next().map_or("", |chunk| chunk.valid());
         // The placeholder makes a line count even if the invalid byte is its first.
         let line = lines(&format!("{valid}?")).count();
-        DecodeError::Malformed(locate_in_file(&error.to_string(), 1, line))
+        DecodeError::Malformed(locate_in_file(&error, 1, line))
     })
 }
 
@@ -96,15 +95,10 @@ fn split_documents(text: &str) -> Vec<(usize, &str)> {
 }
 
 /// Turns the line within a document into the line within the file.
-fn locate_in_file(error: &str, first_line: usize, fallback: usize) -> String {
-    let error = error.strip_prefix("yaml: ").unwrap_or(error);
-    if let Some(rest) = error.strip_prefix("line ")
-        && let Some((line, message)) = rest.split_once(": ")
-        && let Ok(line) = line.parse::<usize>()
-    {
-        return format!("line {}: {message}", first_line + line - 1);
-    }
-    format!("line {fallback}: {error}")
+fn locate_in_file(error: &DecodeError, first_line: usize, fallback: usize) -> String {
+    let DecodeError::Yaml(error) = error else { return format!("line {fallback}: {error}") };
+    let line = error.line.map_or(fallback, |line| first_line + line - 1);
+    format!("line {line}: {}", error.problem())
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 mod deserializer;
 mod dialect;
 mod documents;
+mod error;
 mod invisible;
 mod scalar;
 mod settings;
@@ -19,11 +20,13 @@ use std::cell::RefCell;
 use serde::de::{DeserializeOwned, DeserializeSeed};
 use serde_json::Value;
 
-use super::{DecodeError, Decoded, Findings, MAX_BYTES, ValueSeed, classify_error, json, with_findings};
+use self::error::{invalid, invalid_line};
+use super::{DecodeError, Decoded, Findings, MAX_BYTES, ValueSeed, json, with_findings};
 use crate::field::Path;
 use crate::schema::View;
 
 pub use documents::{ManifestDocument, documents};
+pub use error::YamlError;
 pub use invisible::invisible_character_remark;
 pub use settings::{Setting, SettingValue, line_of, settings};
 
@@ -52,10 +55,13 @@ fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeEr
     tree::with_document(text, |document| {
         let findings = RefCell::new(Findings::new(schema));
         let seed = ValueSeed { path: Path::root(), schema, findings: &findings, depth: 0 };
-        let value = seed.deserialize(&document.root).map_err(|error| classify_error(&error, false));
+        let value = seed.deserialize(&document.root).map_err(DecodeError::Yaml);
         let mut decoded = with_findings(value, findings)?;
 
-        decoded.findings.splice(..0, document.duplicates.into_iter().map(|duplicate| duplicate.message));
+        let duplicates =
+            document.duplicates.iter().map(|found| format!("line {}: {}", found.line, found.message));
+        decoded.findings.splice(..0, duplicates);
+        decoded.duplicate_keys = document.duplicates.len();
         if document.has_more {
             decoded.findings.push(FURTHER_DOCUMENTS.to_owned());
         }
@@ -69,8 +75,9 @@ fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeEr
 /// Invalid YAML, a duplicate key, a second document, or a value that does not fit `T`; each with its line.
 pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
     read_single_document(text).map_err(|error| match error {
-        DecodeError::Malformed(message) => {
-            DecodeError::Malformed(message + &invisible_character_remark(text, 1))
+        DecodeError::Yaml(mut error) => {
+            error.message += &invisible_character_remark(text, 1);
+            error.into()
         }
         other => other,
     })
@@ -83,12 +90,12 @@ fn read_single_document<T: DeserializeOwned>(text: &str) -> Result<T, DecodeErro
 
     tree::with_document(text, |document| {
         if let Some(duplicate) = document.duplicates.iter().find(|duplicate| !duplicate.by_merge) {
-            return Err(DecodeError::Malformed(format!("yaml: {}", duplicate.message)));
+            return Err(invalid_line(duplicate.line, &duplicate.message));
         }
         if document.has_more {
-            return Err(DecodeError::Malformed("yaml: the file has more than one document".to_owned()));
+            return Err(invalid("the file has more than one document"));
         }
-        T::deserialize(&document.root).map_err(|error| DecodeError::Malformed(error.to_string()))
+        T::deserialize(&document.root).map_err(DecodeError::Yaml)
     })
 }
 
@@ -109,7 +116,7 @@ fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest)
             .map(Cow::Borrowed)
-            .map_err(|error| DecodeError::Malformed(format!("yaml: invalid UTF-8: {error}"))),
+            .map_err(|error| invalid(format_args!("invalid UTF-8: {error}"))),
     }
 }
 
@@ -118,14 +125,14 @@ fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, s
     let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(read_unit)).collect();
     match text {
         Ok(text) if odd_byte.is_empty() => Ok(Cow::Owned(text)),
-        _ => Err(DecodeError::Malformed("yaml: invalid UTF-16".to_owned())),
+        _ => Err(invalid("invalid UTF-16")),
     }
 }
 
 /// Findings as upstream's strict decoder lists them: duplicate YAML keys form one error of several lines.
-pub fn strict_message(findings: &[String]) -> String {
-    let (duplicates, mut messages): (Vec<&str>, Vec<&str>) =
-        findings.iter().map(String::as_str).partition(|finding| finding.starts_with("line "));
+pub fn strict_message(findings: &[String], duplicate_keys: usize) -> String {
+    let (duplicates, others) = findings.split_at(duplicate_keys);
+    let mut messages: Vec<&str> = others.iter().map(String::as_str).collect();
 
     let block = format!("yaml: unmarshal errors:\n  {}", duplicates.join("\n  "));
     if !duplicates.is_empty() {

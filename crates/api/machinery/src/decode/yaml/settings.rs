@@ -1,5 +1,6 @@
 //! Flat files of `key: value` and `key: [values]`, whose keys are known only at run time.
 
+use super::error::invalid_line;
 use super::scalar::Resolved;
 use super::tree::{self, Content, Node};
 use crate::decode::DecodeError;
@@ -39,10 +40,7 @@ pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
         Content::Mapping(entries) => {
             entries.iter().map(|(key, node)| read_setting(&text, key, node)).collect()
         }
-        _ => Err(DecodeError::Malformed(format!(
-            "yaml: line {}: expected lines of the form `key: value`",
-            document.root.line
-        ))),
+        _ => Err(invalid_line(document.root.line, "expected lines of the form `key: value`")),
     })
 }
 
@@ -63,10 +61,8 @@ fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, Decod
                 values.push(SettingValue { text: text.to_string(), line: item.line, boolean });
             }
             _ => {
-                return Err(DecodeError::Malformed(format!(
-                    "yaml: line {}: {key}: expected a value or a list of values, such as [\"key=value\"]",
-                    item.line
-                )));
+                let message = format!("{key}: expected a value or a list of values, such as [\"key=value\"]");
+                return Err(invalid_line(item.line, message));
             }
         }
     }

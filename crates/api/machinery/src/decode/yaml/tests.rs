@@ -91,7 +91,7 @@ fn encodings_line_ends_and_document_markers_change_nothing() {
         files.push(format!("\u{feff}{plain}").encode_utf16().flat_map(bytes).collect());
     }
     for file in files {
-        let expected = Decoded { value: json!({"a": "é\nx\n", "b": 1}), findings: Vec::new() };
+        let expected = Decoded { value: json!({"a": "é\nx\n", "b": 1}), ..Decoded::default() };
         assert_eq!(decode(&file, None), Ok(expected), "{}", String::from_utf8_lossy(&file));
     }
     assert_eq!(read("a: |\n  x").value["a"], "x");
@@ -112,8 +112,10 @@ fn duplicate_keys_are_reported_with_their_lines() {
     let mut decoded = read("a: 1\na:\nb: {}\nb:\n  1: x\n  1: z\n");
     assert_eq!(decoded.value, json!({"a": null, "b": {"1": "z"}}));
     decoded.findings.push("unknown field \"c\"".to_owned());
+    let strict = crate::structural::FieldValidation::Strict;
+    let refused = strict.evaluate_with_duplicate_keys(decoded.findings, decoded.duplicate_keys, "T", "v1");
     assert_eq!(
-        crate::structural::strict_error(&decoded.findings, "T", "v1").message(),
+        refused.expect_err("it is strict").message(),
         "T in version \"v1\" cannot be handled as a T: strict decoding error: \
          yaml: unmarshal errors:\n  line 2: key \"a\" already set in map\n  line 6: key 1 already set in map\n  \
          line 5: key \"b\" already set in map, unknown field \"c\""

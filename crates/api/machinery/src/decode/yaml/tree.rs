@@ -11,6 +11,7 @@ use serde_saphyr::granit_parser::{
 };
 
 use super::dialect::{self, Rewrite};
+use super::error::{invalid, invalid_line};
 use super::scalar::Resolved;
 use crate::decode::{DecodeError, MAX_BYTES, MAX_DEPTH, MAX_FINDINGS};
 use crate::field::go_quote;
@@ -41,6 +42,7 @@ pub(super) enum Content<'a> {
 
 /// A key that was set twice. The last value counts.
 pub(super) struct Duplicate {
+    pub line: usize,
     pub message: String,
     /// One of the two values came from a merge key, whose values are meant to be overridden.
     pub by_merge: bool,
@@ -58,7 +60,7 @@ pub(super) fn with_document<T>(
     read: impl FnOnce(Document<'_>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
     if text.bytes().any(|byte| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r')) {
-        return Err(DecodeError::Malformed("yaml: control characters are not allowed".to_owned()));
+        return Err(invalid("control characters are not allowed"));
     }
 
     let mut text = Cow::Borrowed(text);
@@ -81,9 +83,7 @@ pub(super) fn with_document<T>(
 
         reparsed += text.len();
         if reparsed > MAX_REPARSED_BYTES {
-            return Err(DecodeError::Malformed(
-                "yaml: too much syntax that YAML 1.2 does not allow".to_owned(),
-            ));
+            return Err(invalid("too much syntax that YAML 1.2 does not allow"));
         }
         tab_lines.extend(rewrite.flow_line);
         text.to_mut().replace_range(rewrite.range, &rewrite.text);
@@ -97,7 +97,7 @@ enum Failure {
 }
 
 fn invalid_at_line(line: usize, message: impl Display) -> Failure {
-    Failure::Invalid(DecodeError::Malformed(format!("yaml: line {line}: {message}")))
+    Failure::Invalid(invalid_line(line, message))
 }
 
 fn syntax_error(error: &ScanError) -> DecodeError {
@@ -114,7 +114,7 @@ fn syntax_error(error: &ScanError) -> DecodeError {
         ErrorKind::UnknownQuotedScalarEscape => "found unknown escape character".to_owned(),
         _ => error.info(),
     };
-    DecodeError::Malformed(format!("yaml: line {}: {message}", error.marker().line()))
+    invalid_line(error.marker().line(), message)
 }
 
 /// The size of a node with its aliases expanded.
@@ -382,8 +382,9 @@ impl<'a> Builder<'a> {
 
         if entries.contains_key(&name) && self.duplicates.len() < MAX_FINDINGS {
             let key = if is_string { go_quote(&name) } else { name.to_string() };
-            let message = format!("line {}: key {key} already set in map", node.line);
-            self.duplicates.push(Duplicate { message, by_merge: is_merged || merged.contains(&name) });
+            let message = format!("key {key} already set in map");
+            let by_merge = is_merged || merged.contains(&name);
+            self.duplicates.push(Duplicate { line: node.line, message, by_merge });
         }
 
         if is_merged {

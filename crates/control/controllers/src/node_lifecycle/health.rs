@@ -1,7 +1,7 @@
 //! The node health monitor: tracks heartbeats, and updates node conditions, taints and pod readiness.
 //!
 //! A heartbeat counts when it is observed locally, whatever the kubelet's clock says. While the API server is
-//! unreachable no heartbeat can arrive, so no node is considered lost.
+//! unreachable or this process is frozen no heartbeat can arrive, so no node is considered lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +38,8 @@ use crate::informers::{Informers, NODE_LEASES};
 const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The delay after a write from an outdated view of a pod.
 const CONFLICT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// With several checks in the time of the shortest pause, one that is merely late does not look like one.
+const CHECKS_PER_PAUSE: u32 = 4;
 
 static EVICTIONS: Counter<1> = Counter::new(
     &CONTROLLER_MANAGER,
@@ -75,6 +77,8 @@ pub struct Monitor {
     by_node: Index<PartialPod>,
     heartbeats: Arc<Mutex<BTreeMap<String, Heartbeat>>>,
     reconnections: Arc<Mutex<Reconnections>>,
+    /// When this process was last seen to run.
+    last_running: Arc<Mutex<Instant>>,
     /// Whether the last Lease request failed.
     api_unreachable: Arc<AtomicBool>,
     zones: Arc<Mutex<Zones>>,
@@ -99,6 +103,7 @@ impl Monitor {
             by_node: informers.pods_by_node.clone(),
             heartbeats: Arc::default(),
             reconnections: Arc::default(),
+            last_running: Arc::new(Mutex::new(Instant::now())),
             api_unreachable: Arc::default(),
             marked_nodes: Arc::default(),
             zones: Arc::new(Mutex::new(Zones::new(policy.clone()))),
@@ -182,8 +187,38 @@ impl Monitor {
         }
     }
 
+    /// Keeps proving that this process runs, so that a gap means a pause, as by swapping or a suspended machine.
+    pub async fn watch_for_pauses(self) {
+        loop {
+            tokio::time::sleep(self.policy.shortest_pause() / CHECKS_PER_PAUSE).await;
+            self.check_for_pause(Instant::now());
+        }
+    }
+
+    fn check_for_pause(&self, now: Instant) {
+        // Held throughout, so that no other worker finds the gap closed and the heartbeats still old.
+        let mut last_running = self.last_running.lock();
+        let gap = now.saturating_duration_since(*last_running);
+        *last_running += gap;
+
+        if gap >= self.policy.shortest_pause() {
+            tracing::warn!(
+                "this process did not run for up to {gap:.0?}; restarting the grace period of all nodes"
+            );
+            self.restart_grace_periods(now);
+        }
+    }
+
+    fn restart_grace_periods(&self, now: Instant) {
+        for heartbeat in self.heartbeats.lock().values_mut() {
+            heartbeat.observed_at = now;
+        }
+    }
+
     fn time_since_heartbeat(&self, name: &str) -> Duration {
         let now = Instant::now();
+        // After a pause, a node's deadline may come before the next periodic check.
+        self.check_for_pause(now);
         self.heartbeats.lock().get(name).map_or(Duration::ZERO, |beat| now - beat.observed_at)
     }
 
@@ -288,10 +323,7 @@ impl Monitor {
 
         let was_unreachable = self.api_unreachable.swap(!responded, Ordering::Relaxed);
         if was_unreachable || !responded {
-            let now = Instant::now();
-            for heartbeat in self.heartbeats.lock().values_mut() {
-                heartbeat.observed_at = now;
-            }
+            self.restart_grace_periods(Instant::now());
         }
         Ok(responded)
     }

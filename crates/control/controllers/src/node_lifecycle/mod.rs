@@ -25,6 +25,7 @@ use k8s_openapi::api::core::v1::Node;
 use pod_rules::partial::PartialPod;
 use pod_rules::status::{is_deleting, is_ready, node_name};
 use pod_rules::taints::tolerations;
+use small_code::SpawnBoxed;
 
 use crate::informers::Informers;
 use crate::wiring::{self, Cache, Workers};
@@ -43,6 +44,8 @@ pub fn start(context: &Context, informers: &Informers, policy: &Policy) {
     let queue: WorkQueue<String> = WorkQueue::with_max_backoff(MAX_BACKOFF);
     let monitor = Monitor::new(context, informers, &queue, policy);
     register_monitor_handlers(informers, &monitor, &queue);
+    let pauses = monitor.clone().watch_for_pauses();
+    context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(pauses));
 
     let caches: [&dyn Cache; 3] = [&informers.nodes, &informers.node_leases, &informers.pods];
     let workers = Workers { name: "node-lifecycle", queue, count: WORKERS };

@@ -35,6 +35,13 @@ impl Default for Policy {
     }
 }
 
+impl Policy {
+    /// A pause of the control plane of this length restarts the grace periods. After a shorter one, nodes have time to report.
+    pub(super) fn shortest_pause(&self) -> Duration {
+        (self.grace / 5 * 2).clamp(Duration::from_secs(2), Duration::from_secs(20))
+    }
+}
+
 /// The time between two nodes at a rate; `None` if there is never a next one.
 pub fn interval(rate: f64) -> Option<Duration> {
     // Zero and negative rates do not convert. Much longer intervals would overflow a deadline.

@@ -129,6 +129,22 @@ async fn an_api_outage_loses_no_node_and_restarts_grace_periods() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_frozen_process_loses_no_node_and_restarts_grace_periods() {
+    let api = Api::default();
+    let context = start(&api);
+    sleep(seconds(10)).await;
+
+    // Unlike a sleep, this runs no task on the way.
+    tokio::time::advance(seconds(60)).await;
+    sleep(seconds(45)).await;
+    assert!(api.lock().unwrap().patched.is_empty());
+
+    sleep(seconds(10)).await;
+    assert_eq!(api.lock().unwrap().patched.first().map(String::as_str), Some("/api/v1/nodes/n1/status"));
+    context.shutdown.cancel();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_renewal_that_the_cache_missed_counts() {
     let api = Api::default();
     let context = start(&api);

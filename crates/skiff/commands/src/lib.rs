@@ -11,6 +11,7 @@ mod cli_tools;
 mod component_args;
 mod components;
 mod control_plane_vip;
+mod damaged_files;
 #[cfg(test)]
 mod field_names;
 #[cfg(test)]
@@ -30,11 +31,13 @@ mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;
 mod server;
+mod server_condition;
 mod service;
 #[cfg(test)]
 mod start_tests;
 mod stored_version;
 mod tasks;
+mod thread_floor;
 mod upgrade;
 mod why;
 mod workers;
@@ -62,6 +65,11 @@ pub fn main() -> ExitCode {
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
+
+    let _flush_log = if is_daemon(&flags.command) { prepare_daemon() } else { None };
+    for warning in &line.warnings {
+        tracing::warn!("{warning}");
+    }
 
     if let Command::WhatIf(flags) = &flags.command {
         return what_if::command::run(flags, settings::config_file::data_dir).unwrap_or_else(|error| {
@@ -94,6 +102,38 @@ pub fn main() -> ExitCode {
     }
 }
 
+/// Whether the command runs unattended, and so must outlast a blocked log and a lack of threads.
+fn is_daemon(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Server(_)
+            | Command::Agent(_)
+            | Command::Runtime(_)
+            | Command::DnsDaemon(_)
+            | Command::Dns(_)
+            | Command::KubeApiserver(_)
+            | Command::KubeScheduler(_)
+            | Command::KubeControllerManager(_)
+            | Command::CloudControllerManager(_)
+            | Command::Kubelet(_)
+            | Command::KubeProxy(_)
+            | Command::PodNetwork(_)
+            | Command::Announcer(_)
+    )
+}
+
+fn prepare_daemon() -> Option<logging::FlushOnDrop> {
+    // The log's thread and that of `run_off_main_thread` come first.
+    thread_floor::wait_until_available(2 + worker_count_limit());
+    logging::write_in_background()
+        .inspect_err(|error| tracing::warn!(%error, "failed to start the log's thread; a blocked log will stall this process"))
+        .ok()
+}
+
+fn worker_count_limit() -> usize {
+    std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8))
+}
+
 /// A script must not take a truncated token or kubeconfig for a whole one.
 fn check_output() -> Result<()> {
     match printing::lost_output() {
@@ -112,11 +152,12 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
     let workers = match command {
         // They mostly wait, and the runtime's heavy work is on the blocking pool.
         Command::Runtime(_) | Command::DnsDaemon(_) => 1,
-        _ => std::thread::available_parallelism().map_or(2, |cores| cores.get().min(8)),
+        _ => worker_count_limit(),
     };
 
     workers::configure(&mut runtime);
-    runtime.worker_threads(workers).enable_all().build()
+    runtime.worker_threads(workers).enable_all();
+    if is_daemon(command) { thread_floor::build_runtime(&mut runtime) } else { runtime.build() }
 }
 
 fn run(command: Command) -> Result<()> {
@@ -156,7 +197,7 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
         }
     });
 
-    // Do not wait for the thread that blocks on the agent's lock.
+    // Do not wait for the floor, or the thread that blocks on the agent's lock.
     runtime.shutdown_background();
     outcome
 }

@@ -29,6 +29,9 @@ pub const SNAPSHOT_UPLOAD_FAILED: Problem =
     Problem { reason: "SnapshotUploadFailed", resolved_reason: "SnapshotUploaded" };
 /// A kubelet runs, but its Node was deleted. A kubelet that starts has registered its Node.
 pub const NODE_DELETED: Problem = Problem { reason: "NodeDeleted", resolved_reason: "Starting" };
+/// A node's pods have used up the PIDs that are not reserved for the system.
+pub const POD_PIDS_EXHAUSTED: Problem =
+    Problem { reason: "PodPIDsExhausted", resolved_reason: "PodPIDsAvailable" };
 
 /// Reports one problem of one node, until it is dropped.
 pub struct ProblemReporter(watch::Sender<Option<String>>);

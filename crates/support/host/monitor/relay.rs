@@ -17,6 +17,7 @@ const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// They may also write for ever. This many reads empty the largest pipe.
 const MAX_DRAIN_READS: usize = 256;
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub struct Relay<'a> {
     options: &'a Options,
@@ -159,6 +160,8 @@ impl<'a> Relay<'a> {
             && let Err(error) = self.clients.accept()
         {
             system::report("failed to accept a client", &error);
+            // Without a free descriptor the client stays in the backlog, and this loop would spin.
+            system::wait_for(&mut [], Some(ACCEPT_BACKOFF))?;
         }
         Ok(())
     }

@@ -10,12 +10,14 @@ use offload::PathExt;
 use crate::mount;
 use crate::process::Identity;
 
+mod ceilings;
 mod details;
 mod groups;
 mod pressure;
 mod scopes;
 mod usage;
 
+pub use ceilings::PidCeiling;
 pub use details::Details;
 pub use groups::{Driver, Groups};
 pub use pressure::{Pressure, Stall};

@@ -1,8 +1,13 @@
 //! Change notifications for files and directories (inotify). They report that something changed, not what.
+//!
+//! Pods that run as root share root's inotify instances and watches with Skiff. While those are used up, a watch polls.
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+use std::time::Duration;
 
 use offload::PathExt;
 use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
@@ -11,11 +16,16 @@ use tokio::io::unix::AsyncFd;
 
 const DIRECTORY_ENTRIES: WatchFlags =
     WatchFlags::MOVED_TO.union(WatchFlags::MOVED_FROM).union(WatchFlags::DELETE).union(WatchFlags::ONLYDIR);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports changes from its creation on. Creating one fails if the path does not exist or the inotify limit is reached.
+/// Reports changes from its creation on. Creating one fails if the path does not exist.
 #[derive(Debug)]
-pub struct Watch {
-    handle: AsyncFd<OwnedFd>,
+pub struct Watch(Source);
+
+#[derive(Debug)]
+enum Source {
+    Descriptor(AsyncFd<OwnedFd>),
+    Polling { path: PathBuf, reported: Version },
 }
 
 impl Watch {
@@ -26,24 +36,28 @@ impl Watch {
         } else {
             WatchFlags::MODIFY | WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF
         };
-        Self::inotify(path, flags)
+        Self::inotify(path, flags).or_else(|error| Self::poll_if_exhausted(path, error))
     }
 
     /// Watches a directory, without its subdirectories, for files that are completely written, renamed or removed.
     pub fn of_directory(path: &Path) -> io::Result<Self> {
         Self::inotify(path, WatchFlags::CLOSE_WRITE | DIRECTORY_ENTRIES)
+            .or_else(|error| Self::poll_if_exhausted(path, error))
     }
 
     /// Like [`Self::of_directory`], for sockets, which are created but never written.
     pub fn of_sockets(path: &Path) -> io::Result<Self> {
         Self::inotify(path, WatchFlags::CREATE | DIRECTORY_ENTRIES)
+            .or_else(|error| Self::poll_if_exhausted(path, error))
     }
 
     /// Watches a log file for writes, and its directory for rotation.
     pub fn of_log(path: &Path) -> io::Result<Self> {
         let watch = Self::new(path)?;
-        if let Some(directory) = path.parent() {
-            add_watch(watch.handle.get_ref(), directory, WatchFlags::CREATE)?;
+        if let (Source::Descriptor(handle), Some(directory)) = (&watch.0, path.parent())
+            && let Err(error) = add_watch(handle.get_ref(), directory, WatchFlags::CREATE)
+        {
+            return Self::poll_if_exhausted(path, error.into());
         }
         Ok(watch)
     }
@@ -54,20 +68,98 @@ impl Watch {
         Self::from_descriptor(handle)
     }
 
-    /// Treats whatever arrives on a non-blocking descriptor as a change.
-    pub(crate) fn from_descriptor(handle: OwnedFd) -> io::Result<Self> {
-        Ok(Self { handle: crate::process::register_readable(handle)? })
+    fn poll_if_exhausted(path: &Path, error: io::Error) -> io::Result<Self> {
+        static WARNING: Once = Once::new();
+
+        if !matches!(Errno::from_io_error(&error), Some(Errno::MFILE | Errno::NFILE | Errno::NOSPC)) {
+            return Err(error);
+        }
+        WARNING.call_once(|| {
+            tracing::warn!(
+                ?path,
+                %error,
+                "inotify is used up, so files are polled; raise fs.inotify.max_user_instances and max_user_watches"
+            );
+        });
+        Ok(Self(Source::Polling { path: path.to_owned(), reported: Version::read(path)? }))
     }
 
-    /// Waits for a change since the last call. Changes are coalesced; none is lost.
+    /// Treats whatever arrives on a non-blocking descriptor as a change.
+    pub(crate) fn from_descriptor(handle: OwnedFd) -> io::Result<Self> {
+        Ok(Self(Source::Descriptor(crate::process::register_readable(handle)?)))
+    }
+
+    /// Waits for a change since the last call. Changes are coalesced; none is lost. Cancel safe.
     pub async fn changed(&mut self) -> io::Result<()> {
-        loop {
-            let mut ready = self.handle.readable().await?;
-            if drain(ready.get_inner())? {
-                return Ok(());
+        match &mut self.0 {
+            Source::Descriptor(handle) => loop {
+                let mut ready = handle.readable().await?;
+                if drain(ready.get_inner())? {
+                    return Ok(());
+                }
+                ready.clear_ready();
+            },
+            Source::Polling { path, reported } => {
+                *reported = next_version(path, reported).await;
+                Ok(())
             }
-            ready.clear_ready();
         }
+    }
+}
+
+/// What polling compares.
+#[derive(Debug, PartialEq, Eq)]
+enum Version {
+    File(Stamp),
+    Directory(Vec<Stamp>),
+    Unreadable,
+}
+
+/// Renaming a file changes it too, by its `ctime`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stamp {
+    inode: u64,
+    size: u64,
+    changed_at: (i64, i64),
+}
+
+impl Stamp {
+    fn of(file: &offload::fs::Metadata) -> Self {
+        Self { inode: file.ino(), size: file.len(), changed_at: (file.ctime(), file.ctime_nsec()) }
+    }
+}
+
+impl Version {
+    fn read(path: &Path) -> io::Result<Self> {
+        offload::in_place(|| {
+            let metadata = path.stat()?;
+            if !metadata.is_dir() {
+                return Ok(Self::File(Stamp::of(&metadata)));
+            }
+
+            let mut entries = Vec::new();
+            for entry in path.entries()? {
+                // An entry may be gone by now.
+                entries.extend(entry?.path().lstat().ok().as_ref().map(Stamp::of));
+            }
+            Ok(Self::Directory(entries))
+        })
+    }
+}
+
+async fn next_version(path: &Path, reported: &Version) -> Version {
+    let mut previous = None;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        // The watcher finds the reason when it reads the path itself.
+        let current = Version::read(path).unwrap_or(Version::Unreadable);
+
+        // A file in a directory counts as completely written once it has not changed for an interval.
+        let is_settled = !matches!(current, Version::Directory(_)) || previous.as_ref() == Some(&current);
+        if is_settled && current != *reported {
+            return current;
+        }
+        previous = Some(current);
     }
 }
 
@@ -101,6 +193,29 @@ mod tests {
         watch.changed().await.expect("growth");
         std::fs::write(dir.path().join("new"), "x").expect("written");
         directory.changed().await.expect("a new file");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn without_inotify_changes_are_found_by_polling() {
+        use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let file = dir.path().join("log");
+        std::fs::write(&file, "a").expect("written");
+
+        // The kernel reports this process's limit on descriptors like the user's on instances.
+        let usual = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..usual }).expect("lowered");
+        let log = Watch::of_log(&file);
+        setrlimit(Resource::Nofile, usual).expect("restored");
+        let directory = Watch::poll_if_exhausted(dir.path(), Errno::NOSPC.into());
+
+        for (number, watch) in [log, directory].into_iter().enumerate() {
+            let mut watch = watch.expect("it polls");
+            std::fs::write(&file, "ab".repeat(number + 1)).expect("written");
+            watch.changed().await.expect("growth");
+            assert!(tokio::time::timeout(Duration::from_secs(60), watch.changed()).await.is_err());
+        }
     }
 
     #[tokio::test]

@@ -45,11 +45,7 @@ pub fn in_place<T: Send>(work: impl FnOnce() -> T + Send) -> T {
         HELD_LOCKS.get() == 0 || std::thread::panicking(),
         "a lock is held across a call that can block; release it first, or use an IoMutex"
     );
-    in_place_under_lock(work)
-}
 
-/// [`in_place`] for the log, whose writer cannot know which locks its callers hold.
-pub fn in_place_under_lock<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let mut work = Some(work);
     let mut result = None;
     run_away_from_worker(&mut || result = work.take().map(|work| work()));

@@ -10,13 +10,14 @@ mod file;
 pub mod fs;
 mod hand_off;
 mod locks;
+pub mod log_queue;
 mod path;
 mod replace;
 mod slow_disk;
 #[cfg(test)]
 mod tests;
 
-pub use hand_off::{in_place, in_place_under_lock, renew_wait_budget, stop_helper};
+pub use hand_off::{in_place, renew_wait_budget, stop_helper};
 pub use locks::{IoMutex, IoMutexGuard, Mutex, MutexGuard, RwLock, RwLockReadGuard};
 pub use path::PathExt;
 pub use replace::replace_file;

@@ -137,7 +137,7 @@ impl EvictionManager {
         let total_memory = host::system::memory_use()?.total;
         let available_memory = host::system::memory_available()?;
         let used_by_pods = self.stats.all_pods()?.memory.unreclaimable();
-        let (used_pids, max_pids) = host::system::pid_usage()?;
+        let pids = self.stats.tightest_pid_ceiling()?;
         let disk = host::system::disk(&self.data_dir)?;
         let image_disk = self.images.image_fs_usage().await.unwrap_or(disk);
 
@@ -154,10 +154,7 @@ impl EvictionManager {
             (Signal::NodeFsInodesFree, observe_inodes(&disk)),
             (Signal::ImageFsAvailable, observe_bytes(&image_disk)),
             (Signal::ImageFsInodesFree, observe_inodes(&image_disk)),
-            (
-                Signal::PidAvailable,
-                Observation { available: max_pids.saturating_sub(used_pids), capacity: max_pids },
-            ),
+            (Signal::PidAvailable, Observation { available: pids.available(), capacity: pids.limit }),
         ]);
 
         // Some file systems report no inode limit.

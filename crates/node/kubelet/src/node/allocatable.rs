@@ -1,5 +1,5 @@
 //! Enforces Node Allocatable: limits the `kubepods` cgroup to what is not reserved, and the cgroups of system daemons to
-//! their reservations.
+//! their reservations. The pods' limit on PIDs changes over time, and is in `pid_reserve`.
 
 use api_client::events::EventType;
 use host::cgroup::{Groups, Hierarchy, Limits};
@@ -35,7 +35,8 @@ pub(crate) async fn enforce_allocatable(
     let group = names.kubepods();
     if config.reserved == Reserved::default() || !config.enforcement.limits_pods() {
         // An earlier configuration may have left limits.
-        let unlimited = Limits { memory: Some(-1), pids: Some(-1), ..Limits::default() };
+        let pids = if config.enforcement.limits_pods() { None } else { Some(-1) };
+        let unlimited = Limits { memory: Some(-1), pids, ..Limits::default() };
         if matches!(hierarchy.usage(&group), Ok(Some(_)))
             && let Err(error) = groups.apply(&group, &unlimited).await
         {
@@ -44,21 +45,23 @@ pub(crate) async fn enforce_allocatable(
         return;
     }
 
-    let apply = async {
-        let (_, max_pids) = host::system::pid_usage()?;
-        let mut limits = allocatable_limits(&config.reserved, machine);
-        if config.reserved.pids > 0 {
-            limits.pids = i64::try_from(max_pids.saturating_sub(config.reserved.pids)).ok();
-        }
-        groups.apply(&group, &limits).await
-    };
-    match apply.await {
+    match groups.apply(&group, &allocatable_limits(&config.reserved, machine)).await {
         Ok(()) => events.node_event(
             EventType::Normal,
             "NodeAllocatableEnforced",
             "Updated Node Allocatable limit across pods",
         ),
         Err(error) => report_failure(&group, error),
+    }
+}
+
+/// Lowers the machine's memory to the limit of a cgroup around the node, such as that of an LXC or Docker container.
+pub(crate) fn apply_memory_ceiling(machine: &mut Machine, hierarchy: &Hierarchy, names: &PodCgroupNames) {
+    match hierarchy.memory_ceiling_above(&names.kubepods()) {
+        Ok(ceiling) => machine.memory = machine.memory.min(ceiling.unwrap_or(u64::MAX)),
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the memory limits above the pods' cgroup; offering all memory")
+        }
     }
 }
 

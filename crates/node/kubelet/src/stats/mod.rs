@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use api_client::Context;
 use api_client::informer::Informer;
-use host::cgroup::{Hierarchy, Usage};
+use host::cgroup::{Hierarchy, PidCeiling, Usage};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::Mutex;
 
@@ -124,6 +124,17 @@ impl Stats {
     /// The current usage of all pods together.
     pub fn all_pods(&self) -> Result<Usage, StatsError> {
         Ok(self.hierarchy.usage(&self.groups.kubepods())?.unwrap_or_default())
+    }
+
+    /// The limit on PIDs that pods will reach first: the kernel's, their own, or that of a cgroup around the node.
+    pub fn tightest_pid_ceiling(&self) -> Result<PidCeiling, StatsError> {
+        let group = self.groups.kubepods();
+        let mut ceilings = self.hierarchy.pid_ceilings_above(&group)?;
+        ceilings.extend(self.hierarchy.pid_ceiling(&group)?);
+
+        let (used, limit) = host::system::pid_usage()?;
+        let kernel = PidCeiling { limit, used };
+        Ok(ceilings.into_iter().chain([kernel]).min_by_key(PidCeiling::available).unwrap_or(kernel))
     }
 
     pub async fn pod_disks(&self, pod: &Arc<Pod>) -> Result<PodDisks, StatsError> {

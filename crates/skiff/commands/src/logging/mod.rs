@@ -7,6 +7,7 @@ mod json;
 mod limits;
 mod moved_targets;
 
+use std::backtrace::Backtrace;
 use std::ffi::OsString;
 use std::fmt;
 use std::io;
@@ -18,6 +19,7 @@ use api_machinery::clock::Clock;
 use api_machinery::terminal::escape;
 use clap::Args;
 use field_support::flags::CommandLine;
+use offload::log_queue;
 use tracing::Event;
 use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent};
@@ -70,23 +72,56 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
 
     extend_log_filter(&line.log_directives);
     log_panics_as_records();
-    for warning in &line.warnings {
-        tracing::warn!("{warning}");
+}
+
+/// Keeps a daemon from ever waiting for its log. Dropping the result writes the last records.
+pub fn write_in_background() -> io::Result<FlushOnDrop> {
+    log_queue::start(describe_gap)?;
+    Ok(FlushOnDrop)
+}
+
+/// See [`write_in_background`].
+pub struct FlushOnDrop;
+
+impl Drop for FlushOnDrop {
+    fn drop(&mut self) {
+        log_queue::flush();
     }
 }
 
-/// Standard error, which may be a file on a slow disk, or a pipe whose reader waits for one.
+/// Formatted here, so that neither the filter nor the limit on failures can hide it.
+fn describe_gap(dropped: u64) -> String {
+    const MESSAGE: &str = "log records were dropped, because standard error was blocked or full";
+
+    let now = Clock::system().now();
+    match log_format() {
+        LogFormat::Text => format!("{now:.6}  WARN skiff: {MESSAGE} dropped={dropped}\n"),
+        LogFormat::Json => {
+            let record = serde_json::json!({
+                "ts": now.as_millisecond(), "logger": "skiff", "level": "warn", "msg": MESSAGE, "v": 0, "dropped": dropped,
+            });
+            format!("{record}\n")
+        }
+    }
+}
+
 struct LogOutput;
 
 impl io::Write for LogOutput {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        offload::in_place_under_lock(|| io::stderr().write_all(record))?;
+        log_queue::write(record)?;
         Ok(record.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
+}
+
+/// Adds a line that is not a record, in its place among the records.
+#[expect(clippy::let_underscore_must_use, reason = "there is nowhere left to report the failure")]
+fn write_line(line: fmt::Arguments<'_>) {
+    let _ = log_queue::write(format!("{line}\n").as_bytes());
 }
 
 /// The formats that flags such as `--kubelet-arg logging-format=json` select. They are applied before the components parse
@@ -104,17 +139,22 @@ fn parse_format_argument(word: &str) -> Option<LogFormat> {
     }
 }
 
-/// The default hook prints plain text, which would break a JSON log. It also knows no limits, although a panic over one
-/// object is repeated with each retry and may quote the object. It is kept for those who ask for a backtrace.
+/// The default hook prints plain text, which would break a JSON log, and waits for standard error. It also knows no limits,
+/// although a panic over one object is repeated with each retry and may quote the object.
 fn log_panics_as_records() {
-    let default = std::panic::take_hook();
     let wants_backtrace = std::env::var_os("RUST_BACKTRACE").is_some_and(|value| value != "0");
     std::panic::set_hook(Box::new(move |panic| {
-        let is_logged = tracing::enabled!(target: "skiff", tracing::Level::ERROR);
-        if log_format() == LogFormat::Text && (wants_backtrace || !is_logged) {
-            return default(panic);
+        let is_text = log_format() == LogFormat::Text;
+        if is_text && wants_backtrace {
+            write_line(format_args!("{panic}\n{}", Backtrace::force_capture()));
+        } else if is_text && !tracing::enabled!(target: "skiff", tracing::Level::ERROR) {
+            write_line(format_args!("{panic}"));
+        } else {
+            tracing::error!(target: "skiff", "{panic}");
         }
-        tracing::error!(target: "skiff", "{panic}");
+
+        // The process may abort next.
+        log_queue::flush();
     }));
 }
 
@@ -128,7 +168,7 @@ pub fn fatal(error: &anyhow::Error) {
     let mut lines = text.lines();
     tracing::error!(target: "skiff", "{}", lines.next().unwrap_or_default());
     for line in lines {
-        eprintln!("    {}", escape(line));
+        write_line(format_args!("    {}", escape(line)));
     }
 }
 

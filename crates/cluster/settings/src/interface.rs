@@ -42,8 +42,10 @@ fn list_links() -> Result<Vec<host::links::Link>> {
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
         Ok(runtime.block_on(host::links::all())?)
     };
-    let listed = std::thread::scope(|scope| scope.spawn(list).join());
-    listed.map_err(|_| anyhow!("cannot list the network interfaces"))?
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, list)?;
+        thread.join().map_err(|_| anyhow!("cannot list the network interfaces"))?
+    })
 }
 
 fn stable_ipv6_address(row: &str, interface: &str) -> Option<IpAddr> {

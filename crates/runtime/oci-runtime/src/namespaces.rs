@@ -15,13 +15,13 @@ use rustix::process::WaitOptions;
 pub fn create_network(path: &Path) -> Result<()> {
     // The thread is left in the new namespace, so it must not be one of a pool.
     let created = std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
             nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
             pin(Path::new("/proc/thread-self/ns/net"), path)
         });
-        thread.join()
+        thread.context("cannot start a thread")?.join().map_err(|_| anyhow!("the thread panicked"))?
     });
-    created.map_err(|_| anyhow!("the thread panicked"))?.context("failed to create a network namespace")
+    created.context("failed to create a network namespace")
 }
 
 /// The file of one of a process's namespaces.

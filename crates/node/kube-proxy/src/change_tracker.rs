@@ -135,6 +135,40 @@ impl ChangeTracker {
         }
     }
 
+    /// Forgets everything.
+    pub(crate) fn clear(&self) {
+        *self.known.lock() = TrackedState::default();
+    }
+
+    /// Adds a Service that the API does not have.
+    pub(crate) fn insert(&self, name: ServiceName, service: Service, slices: Vec<EndpointSlice>) {
+        let mut by_family = BTreeMap::new();
+        for slice in slices {
+            by_family.insert(slice.address_type.clone(), Arc::new(slice));
+        }
+
+        let mut known = self.known.lock();
+        known.services.insert(name.clone(), Arc::new(service));
+        known.slices.insert(name.clone(), by_family);
+        known.changed.insert(name);
+        self.changed.notify_one();
+    }
+
+    /// Undoes [`Self::insert`].
+    pub(crate) fn remove(&self, name: ServiceName) {
+        let mut known = self.known.lock();
+        if known.services.remove(&name).is_some() {
+            known.slices.remove(&name);
+            known.changed.insert(name);
+            self.changed.notify_one();
+        }
+    }
+
+    /// Whether the next [`Self::take`] will return this Service.
+    pub(crate) fn has_changed(&self, name: &ServiceName) -> bool {
+        self.known.lock().changed.contains(name)
+    }
+
     /// The ports that no Service gets. Read them after [`Self::take`], like the zone.
     pub(crate) fn protected_ports(&self) -> Arc<ProtectedPorts> {
         self.known.lock().protected.clone()

@@ -24,6 +24,7 @@ mod protected_ports;
 pub mod proxier;
 pub mod rules;
 pub mod status;
+pub mod test_service;
 pub mod tuning;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,6 +39,7 @@ use api_client::selector;
 use host::ip_family::IpFamily;
 use host::ipvs::{Ipvs as _, IpvsError, Kernel};
 use host::nft::NftProgram;
+use host::tunables::keep_sysctls;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -77,6 +79,8 @@ pub struct Config {
     pub conntrack: tuning::ConntrackSettings,
     /// Further ports that no Service gets.
     pub optional_ports: OptionalPorts,
+    /// Lets the node's self-test add a Service.
+    pub test_service: test_service::TestService,
 }
 
 impl Config {
@@ -91,6 +95,7 @@ impl Config {
             health: status::ProxyHealth::default(),
             conntrack: tuning::ConntrackSettings::default(),
             optional_ports: OptionalPorts::default(),
+            test_service: test_service::TestService::default(),
         }
     }
 }
@@ -165,12 +170,20 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
             None => std::future::pending().await,
         }
     };
-    let tracker = ChangeTracker::default();
+    let ipvs_sysctls = match config.mode {
+        ProxyMode::Ipvs => host::ipvs::required_sysctls(config.ipvs.strict_arp),
+        _ => Vec::new(),
+    };
+    let conntrack = config.conntrack.clone();
+    let keep_tuning = keep_sysctls(|| async { tuning::restore(&conntrack, &ipvs_sysctls) });
+
+    let tracker = config.test_service.empty_tracker();
     let guard = ListenerGuard::start(&*nft, tracker.clone()).await;
     tokio::select! {
         biased;
         outcome = run_stacks(context, config, stacks, tracker) => outcome,
         never = guard.run() => match never {},
+        never = keep_tuning => match never {},
         () = keep_localnet => Err(Error::MonitorEnded),
     }
 }
@@ -178,7 +191,8 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
 /// Like [`run`] for one IP family, with a given mode implementation.
 pub async fn run_with(context: Context, config: Config, proxier: Box<dyn Proxier>) -> Result<(), Error> {
     let stack = FamilyStack::new(config.ranges.clone(), proxier);
-    run_stacks(context, config, vec![stack], ChangeTracker::default()).await
+    let tracker = config.test_service.empty_tracker();
+    run_stacks(context, config, vec![stack], tracker).await
 }
 
 /// `stacks` is not empty.

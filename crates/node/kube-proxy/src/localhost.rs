@@ -7,7 +7,7 @@
 
 use host::ip_family::IpFamily;
 use host::nft::{Nft, NftError};
-use host::tunables::ensure_sysctl;
+use host::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
 use tokio::sync::mpsc;
 
 const TABLE: &str = "skiff-localnet";
@@ -45,13 +45,29 @@ async fn load(nft: &dyn Nft) -> Result<(), LocalhostError> {
     Ok(ensure_sysctl(ROUTE_LOCALNET, 1)?)
 }
 
-/// Restores the table whenever another program, such as a firewall, changes it. Returns if the monitor ends.
+/// Restores the table whenever another program, such as a firewall, changes it or the sysctl. Returns if the monitor ends.
 pub async fn restore_on_change(nft: &dyn Nft, mut monitor: mpsc::Receiver<()>) {
-    while monitor.recv().await.is_some() {
+    loop {
+        tokio::select! {
+            change = monitor.recv() => if change.is_none() {
+                return;
+            },
+            () = wait_until_turned_off() => tracing::info!(name = ROUTE_LOCALNET, "restoring a sysctl"),
+        }
+
         let mut backoff = transport::retry::Backoff::from_millis(500, 5000);
         while let Err(error) = restore(nft).await {
             tracing::warn!(%error, "failed to restore the rules for Services on localhost; retrying");
             backoff.wait().await;
+        }
+    }
+}
+
+async fn wait_until_turned_off() {
+    loop {
+        tokio::time::sleep(SYSCTL_CHECK_INTERVAL).await;
+        if sysctl(ROUTE_LOCALNET).is_ok_and(|value| value == 0) {
+            return;
         }
     }
 }

@@ -63,6 +63,11 @@ impl ProxyHealth {
         self.state().last_error.clone()
     }
 
+    /// Whether a sync is under way, or the last one has failed.
+    pub fn is_syncing(&self) -> bool {
+        self.state().pending_since.is_some()
+    }
+
     /// A node that is missing or about to be deleted is not eligible, so that load balancers drain it. See upstream's `NodeEligible`.
     pub(crate) fn set_node(&self, node: Option<&Node>) {
         self.state().node_eligible = node.is_some_and(|node| {

@@ -1,8 +1,9 @@
-//! The kernel's connection tracking parameters that kube-proxy's configuration sets.
+//! The kernel's connection tracking parameters that kube-proxy's configuration sets, and restoring its sysctls.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
-use host::tunables::{ensure_sysctl, sysctl};
+use host::tunables::{SysctlError, ensure_sysctl, restore_sysctl, sysctl};
 
 /// Upstream's defaults. The kernel's own limit depends on memory: with 1 GiB, 64 new connections a second exhaust it.
 const DEFAULT_MAX_PER_CORE: u32 = 32_768;
@@ -43,26 +44,58 @@ impl Default for ConntrackSettings {
     }
 }
 
+/// A sysctl that does not have the wanted value.
+struct Deviation {
+    name: String,
+    value: i64,
+    is_default_size: bool,
+}
+
+/// Puts back the sysctls that another program has changed. `required` are those of the proxy mode.
+pub(crate) fn restore(conntrack: &ConntrackSettings, required: &[(&str, i64)]) -> Result<(), SysctlError> {
+    for Deviation { name, value, .. } in conntrack.deviations() {
+        // The start has logged those that this kernel or network namespace refuses.
+        if let Err(error) = restore_sysctl(&name, value) {
+            tracing::trace!(%error, "failed to restore a conntrack setting");
+        }
+    }
+
+    let mut outcome = Ok(());
+    for (name, value) in required {
+        outcome = outcome.and(restore_sysctl(name, *value));
+    }
+    outcome
+}
+
 impl ConntrackSettings {
     /// Sets the parameters, and logs those that the kernel refuses. The conntrack module must be loaded.
     pub(crate) fn apply(&self) {
-        let cpus = std::thread::available_parallelism().map_or(1, |count| count.get());
-        for (name, value) in self.parameters(i64::try_from(cpus).unwrap_or(1)) {
-            let path = format!("net/netfilter/nf_conntrack_{name}");
-            // The hash table only grows. So does a limit that nobody configured here, since the administrator may have raised it.
-            let is_default_size =
-                matches!(name, "max" | "buckets") && self.max_per_core.or(self.min).is_none();
-            if (is_default_size || name == "buckets") && sysctl(&path).is_ok_and(|current| current >= value) {
-                continue;
-            }
-
-            match ensure_sysctl(&path, value) {
+        for Deviation { name, value, is_default_size } in self.deviations() {
+            match ensure_sysctl(&name, value) {
                 Ok(()) => {}
                 // Only the host's own network namespace can set these, which local clusters and containers are not in.
                 Err(error) if is_default_size => tracing::info!(%error, "keeping the host's conntrack limit"),
                 Err(error) => tracing::warn!(%error, "failed to apply a conntrack setting"),
             }
         }
+    }
+
+    fn deviations(&self) -> Vec<Deviation> {
+        static CPUS: LazyLock<usize> =
+            LazyLock::new(|| std::thread::available_parallelism().map_or(1, |count| count.get()));
+
+        let mut deviations = Vec::new();
+        for (parameter, value) in self.parameters(i64::try_from(*CPUS).unwrap_or(1)) {
+            let name = format!("net/netfilter/nf_conntrack_{parameter}");
+            // The hash table only grows. So does a limit that nobody configured here, since the administrator may have raised it.
+            let is_default_size =
+                matches!(parameter, "max" | "buckets") && self.max_per_core.or(self.min).is_none();
+            let only_grows = is_default_size || parameter == "buckets";
+            if !sysctl(&name).is_ok_and(|current| current == value || (only_grows && current > value)) {
+                deviations.push(Deviation { name, value, is_default_size });
+            }
+        }
+        deviations
     }
 
     fn parameters(&self, cpus: i64) -> Vec<(&'static str, i64)> {

@@ -6,8 +6,9 @@ use std::time::Duration;
 use api_client::Context;
 use host::ip_family::IpFamily;
 use host::links::{self, LinkError, Monitor};
-use host::network::{NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node};
+use host::network::{NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node, restore_sysctls};
 use host::nft::{NftError, NftProgram};
+use host::tunables::keep_sysctls;
 use tokio::sync::watch;
 
 use crate::plan::{Backend, Mode, pod_mtu};
@@ -38,7 +39,7 @@ pub enum NodeNetworkError {
 }
 
 /// A node whose routes are installed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct NodeNetwork {
     /// The link that has the node's primary address.
     pub link: String,
@@ -117,8 +118,13 @@ impl NodeNetwork {
         let guard = keep_guard(self.tunnel().cloned(), context.clone());
         let firewall = firewall::run(context.clone(), self.firewall);
         let shutdown = context.shutdown.clone();
-        let routes =
-            async { shutdown.run_until_cancelled(keep_routes(&self.ranges)).await.unwrap_or(Ok(())) };
+        let routes = async {
+            tokio::select! {
+                () = shutdown.cancelled() => Ok(()),
+                outcome = keep_routes(&self.ranges) => outcome,
+                never = keep_sysctls(|| restore_sysctls(&self.ranges)) => match never {},
+            }
+        };
         let overlay = async {
             match self.overlay {
                 Some(config) => {

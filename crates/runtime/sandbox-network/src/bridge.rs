@@ -1,6 +1,5 @@
 //! The pods' bridge, and a veth pair from it into each sandbox.
 
-use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -8,8 +7,8 @@ use std::time::Duration;
 
 use host::arp::MacAddress;
 use host::ip_family::IpFamily;
-use host::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, Route, RouteSocket};
-use host::tunables::ensure_sysctl;
+use host::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, PodBridge, Route, RouteSocket, mac_of};
+use host::tunables::{self, ensure_sysctl};
 use ipnet::IpNet;
 use offload::fs::File;
 use ring::digest;
@@ -19,7 +18,7 @@ use transport::retry::Backoff;
 
 use crate::attachment::POD_INTERFACE;
 use crate::config::BridgeConfig;
-use crate::error::{Error, if_present};
+use crate::error::Error;
 use crate::ipam;
 use crate::record::{BridgeRecord, PodAddress};
 
@@ -30,12 +29,6 @@ pub(crate) fn veth_name(sandbox: &str) -> String {
     let hash = digest::digest(&digest::SHA256, sandbox.as_bytes());
     let suffix: String = hash.as_ref()[..5].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("veth{suffix}")
-}
-
-/// A locally administered MAC address that follows from the IP address, so that neighbours' caches stay right when that is reused.
-fn mac_of(address: IpAddr) -> MacAddress {
-    let [.., a, b, c, d] = ipam::to_number(address).to_be_bytes();
-    MacAddress([0x0a, 0x58, a, b, c, d])
 }
 
 /// What the bridge plugin would have printed, for the plugins that follow it.
@@ -70,7 +63,9 @@ impl NewPort {
     pub fn create(config: &BridgeConfig, record: &BridgeRecord, netns: &Path) -> Result<Self, Error> {
         let namespace = File::open(netns).map_err(Error::file(netns))?;
         let host = RouteSocket::open()?;
-        ensure_bridge(&host, config)?;
+        let bridge = PodBridge::new(&config.bridge, &config.subnets);
+        bridge.ensure(&host)?;
+        enable_forwarding(&config.subnets)?;
 
         // IPv4 sorts first, and its addresses are the ones that are reused soon.
         let primary = record.addresses.iter().map(|address| address.ip).min();
@@ -87,7 +82,11 @@ impl NewPort {
 
         // A bridge port needs no address, and must not take a pod for a router.
         set_ipv6_option(veth, "disable_ipv6", 1)?;
-        host.apply(&[Change::EnableHairpin(veth.clone()), Change::SetUp(veth.clone())])?;
+        host.apply(&[
+            Change::OpenPort(veth.clone()),
+            Change::SetUp(veth.clone()),
+            bridge.mark_port(veth, config.mtu),
+        ])?;
 
         let configured = links::in_namespace(&namespace, || configure_pod(&record.addresses));
         let pod = configured.map_err(Error::file(netns))??;
@@ -127,38 +126,12 @@ pub(crate) fn delete_port(veth: &str) -> Result<(), Error> {
     Ok(RouteSocket::open()?.apply(&[Change::DeleteLink(veth.to_owned())])?)
 }
 
-fn ensure_bridge(host: &RouteSocket, config: &BridgeConfig) -> Result<(), Error> {
-    let name = &config.bridge;
-    let present = host.global_addresses(name)?;
-    if present.is_empty() {
-        // Without an address of its own, a bridge takes the lowest of its ports', which changes under the pods.
-        let mac = mac_of(ipam::gateway(config.subnets[0]));
-        host.apply(&[Change::AddBridge(name.clone()), Change::SetMac(name.clone(), mac)])?;
-        // A pod must not become the host's router (CVE-2020-10749).
-        set_ipv6_option(name, "accept_ra", 0)?;
-        // Packets are not forwarded to a new neighbour while the link-local address is tentative.
-        set_ipv6_option(name, "accept_dad", 0)?;
+fn enable_forwarding(subnets: &[IpNet]) -> Result<(), Error> {
+    for subnet in subnets {
+        let name = IpFamily::of(subnet.addr()).select("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding");
+        ensure_sysctl(name, 1).map_err(Error::Sysctl)?;
     }
-
-    let mut changes = vec![Change::SetUp(name.clone())];
-    for subnet in &config.subnets {
-        let family = IpFamily::of(subnet.addr());
-        let forwarding = family.select("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding");
-        ensure_sysctl(forwarding, 1).map_err(Error::Sysctl)?;
-
-        let gateway = IpNet::new_assert(ipam::gateway(*subnet), subnet.prefix_len());
-        if present.contains(&gateway) {
-            continue;
-        }
-        if family == IpFamily::V6 {
-            set_ipv6_option(name, "disable_ipv6", 0)?;
-        }
-        // The node's earlier pod CIDR may belong to another node now.
-        let outdated = present.iter().filter(|address| IpFamily::of(address.addr()) == family);
-        changes.extend(outdated.map(|address| Change::DeleteAddress(name.clone(), *address)));
-        changes.push(Change::ReplaceSubnetAddress(name.clone(), gateway));
-    }
-    Ok(host.apply(&changes)?)
+    Ok(())
 }
 
 /// Runs in the pod's network namespace.
@@ -189,8 +162,6 @@ fn configure_pod(addresses: &[PodAddress]) -> Result<RouteSocket, Error> {
     Ok(socket)
 }
 
-/// The options do not exist on a kernel without IPv6, or on a link whose MTU is too small for it.
 fn set_ipv6_option(link: &str, option: &str, value: i64) -> Result<(), Error> {
-    if_present(ensure_sysctl(&format!("net/ipv6/conf/{link}/{option}"), value)).map_err(Error::Sysctl)?;
-    Ok(())
+    tunables::set_ipv6_option(link, option, value).map_err(|error| Error::Sysctl(error.into()))
 }

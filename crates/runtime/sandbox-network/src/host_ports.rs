@@ -7,8 +7,8 @@ use cri::messages::Protocol;
 use host::ip_family::IpFamily;
 use host::nft::conntrack::{self, Flow};
 use host::nft::{Nft, NftProgram};
-use host::tunables::ensure_sysctl;
-use tokio::sync::Mutex;
+use host::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
+use tokio::sync::{Mutex, Notify};
 use tokio_util::task::TaskTracker;
 use transport::retry::Backoff;
 
@@ -21,6 +21,7 @@ const RETRY: Backoff = Backoff::from_millis(500, 30_000);
 pub(crate) struct HostPorts {
     nft: NftProgram,
     state: Mutex<State>,
+    added: Notify,
 }
 
 #[derive(Default)]
@@ -40,20 +41,33 @@ impl State {
         self.by_sandbox.insert(sandbox.to_owned(), forwards.to_vec());
     }
 
+    fn serves_localhost(&self) -> bool {
+        self.by_sandbox.values().flatten().any(|forward| forward.family() == IpFamily::V4)
+    }
+
+    /// A bridge that was created again has lost the sysctl too.
+    fn has_lost_route_localnet(&self) -> bool {
+        let is_off = |bridge: &String| sysctl(&route_localnet(bridge)).is_ok_and(|value| value == 0);
+        self.serves_localhost() && self.bridges.iter().any(is_off)
+    }
+
     /// Without this sysctl, a connection from 127.0.0.1 cannot be routed to a pod.
     fn set_route_localnet(&self, is_on: bool) -> Result<(), Error> {
         for bridge in &self.bridges {
-            let name = format!("net/ipv4/conf/{bridge}/route_localnet");
             // There is no bridge after a reboot.
-            if_present(ensure_sysctl(&name, is_on.into())).map_err(Error::Sysctl)?;
+            if_present(ensure_sysctl(&route_localnet(bridge), is_on.into())).map_err(Error::Sysctl)?;
         }
         Ok(())
     }
 }
 
+fn route_localnet(bridge: &str) -> String {
+    format!("net/ipv4/conf/{bridge}/route_localnet")
+}
+
 impl HostPorts {
     pub fn new() -> Self {
-        Self { nft: NftProgram::new(TaskTracker::new()), state: Mutex::default() }
+        Self { nft: NftProgram::new(TaskTracker::new()), state: Mutex::default(), added: Notify::new() }
     }
 
     /// Takes note of a running sandbox. Loading the table now would drop the rules of those not yet noted.
@@ -76,6 +90,7 @@ impl HostPorts {
             return Err(error);
         }
 
+        self.added.notify_one();
         delete_udp_flows(forwards, bypasses_pod).await;
         Ok(())
     }
@@ -97,7 +112,7 @@ impl HostPorts {
     /// `route_localnet` is on only while the table guards the host's loopback addresses.
     async fn load(&self, state: &State) -> Result<(), Error> {
         let forwards = state.forwards();
-        let serves_localhost = forwards.iter().any(|forward| forward.family() == IpFamily::V4);
+        let serves_localhost = state.serves_localhost();
         if !serves_localhost {
             state.set_route_localnet(false)?;
         }
@@ -105,7 +120,7 @@ impl HostPorts {
         state.set_route_localnet(serves_localhost)
     }
 
-    /// Loads the table again whenever another program changes it.
+    /// Loads the table again whenever another program changes it or `route_localnet`.
     pub async fn maintain(&self) {
         let mut backoff = RETRY;
         loop {
@@ -125,11 +140,28 @@ impl HostPorts {
         }
         backoff.reset();
 
-        while changes.recv().await.is_some() {
+        loop {
+            tokio::select! {
+                change = changes.recv() => if change.is_none() {
+                    return Ok(());
+                },
+                () = self.wait_until_route_localnet_is_lost() => {}
+            }
             self.repair().await?;
             tracing::info!("restored the hostPort rules after another program changed them");
         }
-        Ok(())
+    }
+
+    async fn wait_until_route_localnet_is_lost(&self) {
+        loop {
+            if !self.state.lock().await.serves_localhost() {
+                self.added.notified().await;
+            }
+            tokio::time::sleep(SYSCTL_CHECK_INTERVAL).await;
+            if self.state.lock().await.has_lost_route_localnet() {
+                return;
+            }
+        }
     }
 
     async fn repair(&self) -> Result<(), Error> {

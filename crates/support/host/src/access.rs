@@ -4,10 +4,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use offload::PathExt;
-use rustix::fs::{Access, AtFlags, CWD};
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags};
+use rustix::io::Errno;
 
 /// Searched if `PATH` is not set, as by `execvp`.
 const DEFAULT_PATH: &str = "/bin:/usr/bin";
+/// With fewer free bytes, only an attempt shows whether a disk is full: root has a reserve, and btrfs estimates.
+const NEARLY_FULL: u64 = 1 << 20;
 /// `CAP_NET_ADMIN`: links, routes and packet rules.
 const CAP_NET_ADMIN: u32 = 12;
 /// `CAP_SYS_ADMIN`: mounts and namespaces.
@@ -38,6 +41,24 @@ pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
 pub fn check_writable(directory: &Path) -> io::Result<()> {
     let access = Access::WRITE_OK | Access::EXEC_OK;
     Ok(offload::in_place(|| rustix::fs::accessat(CWD, directory, access, AtFlags::EACCESS))?)
+}
+
+/// Like [`check_writable`], and fails on a full disk too. It writes only if the disk looks full, and leaves nothing behind.
+pub fn check_accepts_files(directory: &Path) -> io::Result<()> {
+    check_writable(directory)?;
+    let disk = crate::system::disk(directory)?;
+    if disk.available >= NEARLY_FULL && (disk.inodes == 0 || disk.inodes_free > 0) {
+        return Ok(());
+    }
+
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let written =
+        offload::in_place(|| rustix::io::write(rustix::fs::open(directory, flags, Mode::RUSR)?, &[0]));
+    match written {
+        // Such a file system has no unnamed files.
+        Ok(_) | Err(Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Whether this process runs as root.

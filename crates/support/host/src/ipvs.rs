@@ -11,10 +11,10 @@ use std::{fmt, io};
 use async_trait::async_trait;
 use tokio::sync::mpsc;
 
-pub use kernel::{Kernel, clear};
+pub use kernel::{Kernel, clear, required_sysctls};
 
 use crate::links::LinkError;
-use crate::network::SysctlError;
+use crate::tunables::SysctlError;
 
 /// The link that carries the addresses of virtual services, named as upstream. It stays down: its addresses are local
 /// regardless.

@@ -1,6 +1,7 @@
 //! Links, addresses, routes, neighbours and FDB entries over rtnetlink: read, changed and monitored. Unless a function
 //! names another, it acts in the network namespace of the calling thread.
 
+mod bridge;
 mod change;
 mod primary;
 mod socket;
@@ -16,6 +17,7 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
+pub use bridge::{PodBridge, PodPort, Repair, mac_of};
 pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
 pub use primary::{HostAddress, Reach, host_addresses, primary_address};
 pub(crate) use primary::{is_internal, primary_address_of_any_family};
@@ -49,6 +51,9 @@ pub enum LinkError {
     /// No link has the address.
     #[error("no network interface has the address {0}")]
     NoSuchAddress(IpAddr),
+    /// An option of a link cannot be set.
+    #[error(transparent)]
+    Sysctl(#[from] crate::tunables::SysctlError),
 }
 
 impl LinkError {

@@ -11,6 +11,7 @@ use offload::PathExt;
 use crate::ip_family::IpFamily;
 use crate::links::{self, Change, LinkError};
 use crate::process::{self, ProcessError};
+use crate::tunables::{SysctlError, replace_sysctl, restore_sysctl, set_ipv6_option, sysctl};
 
 /// The link for the Service CIDR and for ClusterIPs that the node serves itself. It is a bridge without ports, since
 /// not every kernel has dummy links.
@@ -38,15 +39,6 @@ pub enum NetworkError {
     /// An IPv6 CIDR is configured on a kernel without IPv6.
     #[error("the cluster has IPv6 CIDRs, but IPv6 is disabled in the kernel; boot without ipv6.disable=1")]
     Ipv6Disabled,
-}
-
-/// A sysctl is missing or rejects its value.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to set sysctl {name} to {value}: {error}")]
-pub struct SysctlError {
-    name: String,
-    value: &'static str,
-    error: std::io::Error,
 }
 
 /// The address ranges that a node routes locally.
@@ -112,24 +104,41 @@ fn link_counters(numbers: &[u64]) -> Option<LinkCounters> {
     Some(LinkCounters { bytes, packets, errors, dropped })
 }
 
-/// Enables forwarding, and filtering of bridged packets (for a Service whose pod is on the same bridge).
-const SYSCTLS: [(&str, &str); 2] =
-    [("net/ipv4/ip_forward", "1"), ("net/bridge/bridge-nf-call-iptables", "1")];
+/// The sysctls that must be 1: forwarding, and filtering of bridged packets (for a Service whose pod is on the same bridge).
+pub fn node_sysctls(family: IpFamily) -> [&'static str; 2] {
+    match family {
+        IpFamily::V4 => ["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"],
+        IpFamily::V6 => ["net/ipv6/conf/all/forwarding", "net/bridge/bridge-nf-call-ip6tables"],
+    }
+}
 
-const IPV6_SYSCTLS: [(&str, &str); 2] =
-    [("net/ipv6/conf/all/forwarding", "1"), ("net/bridge/bridge-nf-call-ip6tables", "1")];
-
-/// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
-pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
+async fn load_bridge_filter() -> Result<(), ProcessError> {
     if !Path::new("/proc/sys/net/bridge").is_present() {
         process::run("modprobe", &["br_netfilter"]).await?;
     }
+    Ok(())
+}
+
+fn families_of(ranges: &NodeRanges) -> Result<Vec<IpFamily>, NetworkError> {
+    let cidrs = [parse_cidrs(&ranges.pods)?, parse_cidrs(&ranges.services)?].concat();
+    let is_used = |family: &IpFamily| cidrs.iter().any(|cidr| IpFamily::of(cidr.addr()) == *family);
+    Ok(IpFamily::ALL.into_iter().filter(is_used).collect())
+}
+
+/// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
+pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
+    load_bridge_filter().await?;
 
     let pods = parse_cidrs(&ranges.pods)?;
     let services = parse_cidrs(&ranges.services)?;
-    let has_family = |family| pods.iter().chain(&services).any(|net| IpFamily::of(net.addr()) == family);
-    if has_family(IpFamily::V6) && !Path::new("/proc/sys/net/ipv6").is_present() {
-        return Err(NetworkError::Ipv6Disabled);
+    let families = families_of(ranges)?;
+    if families.contains(&IpFamily::V6) {
+        if !Path::new("/proc/sys/net/ipv6").is_present() {
+            return Err(NetworkError::Ipv6Disabled);
+        }
+        // Turning IPv6 off for all links takes the addresses and routes of these too.
+        set_ipv6_option(SERVICE_LINK, "disable_ipv6", 0)?;
+        set_ipv6_option(DNS_LINK, "disable_ipv6", 0)?;
     }
 
     let link = || SERVICE_LINK.to_owned();
@@ -145,14 +154,36 @@ pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     changes.extend(services.iter().map(|net| Change::ReplaceLinkRoute(link(), *net)));
     links::apply(changes).await?;
 
-    if has_family(IpFamily::V6) {
+    if families.contains(&IpFamily::V6) {
         keep_router_advertisements().await?;
-        set_sysctls(&IPV6_SYSCTLS)?;
     }
-    if has_family(IpFamily::V4) {
-        set_sysctls(&SYSCTLS)?;
+    for name in families.into_iter().flat_map(node_sysctls) {
+        replace_sysctl(name, 1)?;
     }
     Ok(())
+}
+
+/// Puts back the sysctls of [`prepare_node`], as after `sysctl --system`. Tries each, and returns the first error.
+pub async fn restore_sysctls(ranges: &NodeRanges) -> Result<(), NetworkError> {
+    // Every pod network needs forwarding, but another one may have its own use for bridges.
+    let has_own_bridge = !ranges.pods.is_empty();
+    let mut outcome = Ok(());
+    if has_own_bridge {
+        outcome = load_bridge_filter().await.map_err(NetworkError::from);
+    }
+
+    for family in families_of(ranges)? {
+        let [forwarding, bridge_filter] = node_sysctls(family);
+        if family == IpFamily::V6 && sysctl(forwarding).is_ok_and(|value| value == 0) {
+            outcome = outcome.and(keep_router_advertisements().await);
+        }
+
+        outcome = outcome.and(restore_sysctl(forwarding, 1).map_err(NetworkError::from));
+        if has_own_bridge {
+            outcome = outcome.and(restore_sysctl(bridge_filter, 1).map_err(NetworkError::from));
+        }
+    }
+    outcome
 }
 
 /// Adds addresses to a link, and then removes them from the one where an earlier start may have put them.
@@ -178,8 +209,8 @@ pub async fn is_node_prepared(ranges: &NodeRanges) -> Result<bool, NetworkError>
 async fn keep_router_advertisements() -> Result<(), NetworkError> {
     for link in links::all().await?.iter().filter(|link| !links::is_internal(&link.name)) {
         let name = |setting: &str| format!("net/ipv6/conf/{}/{setting}", link.name);
-        if sysctl_is(&name("accept_ra"), "1") && sysctl_is(&name("forwarding"), "0") {
-            set_sysctl(&name("accept_ra"), "2")?;
+        if matches!((sysctl(&name("accept_ra")), sysctl(&name("forwarding"))), (Ok(1), Ok(0))) {
+            replace_sysctl(&name("accept_ra"), 2)?;
         }
     }
     Ok(())
@@ -196,27 +227,6 @@ pub fn parse_cidrs(list: &str) -> Result<Vec<IpNet>, NetworkError> {
 pub fn parse_cidr(text: &str) -> Option<IpNet> {
     let (address, length) = text.split_once('/')?;
     IpNet::new(address.parse().ok()?, length.parse().ok()?).ok()
-}
-
-/// Sets sysctls in order, until one fails.
-pub(crate) fn set_sysctls(sysctls: &[(&str, &'static str)]) -> Result<(), SysctlError> {
-    for (name, value) in sysctls {
-        set_sysctl(name, value)?;
-    }
-    Ok(())
-}
-
-fn sysctl_is(name: &str, value: &str) -> bool {
-    offload::fs::read_to_string(Path::new("/proc/sys").join(name)).is_ok_and(|text| text.trim() == value)
-}
-
-/// Sets a sysctl, given by its path below `/proc/sys`.
-fn set_sysctl(name: &str, value: &'static str) -> Result<(), SysctlError> {
-    offload::fs::write(Path::new("/proc/sys").join(name), value).map_err(|error| SysctlError {
-        name: name.to_owned(),
-        value,
-        error,
-    })
 }
 
 /// Moves the calling thread and its future children into a new network namespace with only loopback, which no traffic

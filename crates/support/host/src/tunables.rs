@@ -1,25 +1,97 @@
 //! Kernel parameters and process limits that a component's configuration sets or checks.
 
+use std::convert::Infallible;
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit};
 
+/// How often sysctls are compared with what Skiff has set. The kernel announces no change of most of them.
+pub const SYSCTL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A sysctl is missing, read-only or rejects its value.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot set sysctl /proc/sys/{name} to {value}: {error}")]
+pub struct SysctlError {
+    name: String,
+    value: i64,
+    error: io::Error,
+}
+
+impl SysctlError {
+    /// Whether the sysctl does not exist.
+    pub fn is_missing(&self) -> bool {
+        self.error.kind() == io::ErrorKind::NotFound
+    }
+}
+
+impl From<SysctlError> for io::Error {
+    fn from(failure: SysctlError) -> Self {
+        Self::new(failure.error.kind(), failure)
+    }
+}
+
 /// Reads a numeric sysctl, given by its path below `/proc/sys`.
 pub fn sysctl(name: &str) -> io::Result<i64> {
-    let text = offload::fs::read_to_string(Path::new("/proc/sys").join(name));
-    let value = text.and_then(|text| text.trim().parse().map_err(io::Error::other));
-    value.map_err(|error| io::Error::new(error.kind(), format!("cannot read sysctl {name}: {error}")))
+    read_sysctl(name)
+        .map_err(|error| io::Error::new(error.kind(), format!("cannot read sysctl {name}: {error}")))
+}
+
+fn read_sysctl(name: &str) -> io::Result<i64> {
+    let text = offload::fs::read_to_string(Path::new("/proc/sys").join(name))?;
+    text.trim().parse().map_err(io::Error::other)
 }
 
 /// Sets a numeric sysctl, unless it has that value: `/proc/sys` is read-only in many containers.
 pub fn ensure_sysctl(name: &str, value: i64) -> io::Result<()> {
-    if sysctl(name)? == value {
-        return Ok(());
+    replace_sysctl(name, value)?;
+    Ok(())
+}
+
+/// Like [`ensure_sysctl`], for one that was set before. Logs it if another program has changed it.
+pub fn restore_sysctl(name: &str, value: i64) -> Result<(), SysctlError> {
+    let found = replace_sysctl(name, value)?;
+    if found != value {
+        tracing::info!(name, found, value, "restored a sysctl that pods need");
     }
-    offload::fs::write(Path::new("/proc/sys").join(name), value.to_string()).map_err(|error| {
-        io::Error::new(error.kind(), format!("cannot set sysctl {name} to {value}: {error}"))
-    })
+    Ok(())
+}
+
+/// Calls `restore` at every [`SYSCTL_CHECK_INTERVAL`]. A failure is logged when it first occurs.
+pub async fn keep_sysctls<E: Display, F: Future<Output = Result<(), E>>>(
+    restore: impl Fn() -> F,
+) -> Infallible {
+    let mut reported = None;
+    loop {
+        tokio::time::sleep(SYSCTL_CHECK_INTERVAL).await;
+        let failure = restore().await.err().map(|error| error.to_string());
+        if let Some(error) = &failure
+            && failure != reported
+        {
+            tracing::warn!(error, "failed to restore a sysctl; retrying");
+        }
+        reported = failure;
+    }
+}
+
+/// Returns the earlier value.
+pub(crate) fn replace_sysctl(name: &str, value: i64) -> Result<i64, SysctlError> {
+    let failed = |error| SysctlError { name: name.to_owned(), value, error };
+    let found = read_sysctl(name).map_err(failed)?;
+    if found != value {
+        offload::fs::write(Path::new("/proc/sys").join(name), value.to_string()).map_err(failed)?;
+    }
+    Ok(found)
+}
+
+/// Sets an IPv6 option of a link. There are none on a kernel without IPv6, or on a link whose MTU is too small for it.
+pub fn set_ipv6_option(link: &str, option: &str, value: i64) -> Result<(), SysctlError> {
+    match replace_sysctl(&format!("net/ipv6/conf/{link}/{option}"), value) {
+        Err(error) if !error.is_missing() => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Sets this process's OOM score adjustment. Lowering it needs `CAP_SYS_RESOURCE`.

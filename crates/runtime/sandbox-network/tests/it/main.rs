@@ -4,3 +4,4 @@ mod bridge;
 mod host_ports;
 mod node;
 mod plugins;
+mod repair;

@@ -21,23 +21,36 @@ use super::{
 };
 use crate::links::{self, RouteSocket};
 use crate::netlink::{self, Socket, messages};
-use crate::network::{DNS_LINK, SERVICE_LINK, set_sysctls};
+use crate::network::{DNS_LINK, SERVICE_LINK};
 use crate::process;
+use crate::tunables::replace_sysctl;
 
 /// Required sysctls: conntrack, for masquerading; expiry of connections whose destination was deleted; expiry of
 /// session affinity to a destination of weight zero.
-const SYSCTLS: [(&str, &str); 3] = [
-    ("net/ipv4/vs/conntrack", "1"),
-    ("net/ipv4/vs/expire_nodest_conn", "1"),
-    ("net/ipv4/vs/expire_quiescent_template", "1"),
+const SYSCTLS: [(&str, i64); 3] = [
+    ("net/ipv4/vs/conntrack", 1),
+    ("net/ipv4/vs/expire_nodest_conn", 1),
+    ("net/ipv4/vs/expire_quiescent_template", 1),
 ];
 /// Before Linux 5.9, reusing a client port delays the new connection by a second unless this is off.
-const CONN_REUSE_MODE: (&str, &str) = ("net/ipv4/vs/conn_reuse_mode", "0");
-const STRICT_ARP: [(&str, &str); 2] =
-    [("net/ipv4/conf/all/arp_ignore", "1"), ("net/ipv4/conf/all/arp_announce", "2")];
+const CONN_REUSE_MODE: (&str, i64) = ("net/ipv4/vs/conn_reuse_mode", 0);
+const STRICT_ARP: [(&str, i64); 2] =
+    [("net/ipv4/conf/all/arp_ignore", 1), ("net/ipv4/conf/all/arp_announce", 2)];
 const MAX_BATCH: usize = 256;
 /// `RTMGRP_IPV4_IFADDR`.
 const ADDRESS_CHANGES: u32 = 1 << 4;
+
+/// The sysctls that [`Ipvs::prepare`] sets.
+pub fn required_sysctls(strict_arp: bool) -> Vec<(&'static str, i64)> {
+    let mut sysctls = SYSCTLS.to_vec();
+    if before_5_9(&kernel_release()) {
+        sysctls.push(CONN_REUSE_MODE);
+    }
+    if strict_arp {
+        sysctls.extend(STRICT_ARP);
+    }
+    sysctls
+}
 
 /// The host's IPVS, in the network namespace of the thread that first uses this value.
 pub struct Kernel {
@@ -198,12 +211,8 @@ impl Ipvs for Kernel {
     async fn prepare(&self, strict_arp: bool) -> Result<(), IpvsError> {
         self.ipvs_socket().await?;
 
-        set_sysctls(&SYSCTLS)?;
-        if before_5_9(&kernel_release()) {
-            set_sysctls(&[CONN_REUSE_MODE])?;
-        }
-        if strict_arp {
-            set_sysctls(&STRICT_ARP)?;
+        for (name, value) in required_sysctls(strict_arp) {
+            replace_sysctl(name, value)?;
         }
 
         if links::apply([links::Change::AddDummy(LINK.to_owned())]).await.is_err() {

@@ -89,8 +89,8 @@ pub enum Change {
     },
     /// Creates a veth pair from a bridge into another network namespace.
     AddBridgedVeth(BridgedVeth),
-    /// Lets a bridge send a frame back through the port that it came from.
-    EnableHairpin(String),
+    /// Lets a bridge send frames from a port to every port, also back through that one (hairpin mode).
+    OpenPort(String),
     /// Creates a VXLAN device that does not learn FDB entries.
     AddVxlan {
         /// Link name.
@@ -114,6 +114,8 @@ pub enum Change {
     SetMtu(String, u32),
     /// Sets a link's MAC address.
     SetMac(String, MacAddress),
+    /// Sets a link's description.
+    SetAlias(String, String),
     /// Attaches a link to a bridge, or detaches it.
     SetMaster(String, Option<String>),
     /// Deletes a link.
@@ -173,7 +175,7 @@ impl Change {
                 create(LinkVeth::new(name, peer).set_info_data(InfoData::Veth(InfoVeth::Peer(other))).build())
             }
             Self::AddBridgedVeth(veth) => create(veth.message(index(&veth.bridge)?)),
-            Self::EnableHairpin(name) => (enable_hairpin(index(name)?), 0),
+            Self::OpenPort(name) => (open_port(index(name)?), 0),
             Self::AddVxlan { name, mac, mtu, id, local, port } => {
                 create(vxlan_message(name, *mac, *mtu, *id, *local, *port))
             }
@@ -181,6 +183,7 @@ impl Change {
             Self::SetUp(name) => set(link(name)?.up().build()),
             Self::SetMtu(name, mtu) => set(link(name)?.mtu(*mtu).build()),
             Self::SetMac(name, mac) => set(link(name)?.address(mac.0.into()).build()),
+            Self::SetAlias(name, alias) => set(link(name)?.alias(alias).build()),
             Self::SetMaster(name, bridge) => {
                 let port = link(name)?;
                 let bridge_index = if let Some(bridge) = bridge { index(bridge)? } else { 0 };
@@ -283,8 +286,8 @@ fn new_subnet_address(link: u32, net: IpNet) -> Message {
 }
 
 /// `RTM_SETLINK` would ignore the settings of a port.
-fn enable_hairpin(port: u32) -> Message {
-    Message::NewLink(LinkBridgePort::new(port).hairpin(true).build())
+fn open_port(port: u32) -> Message {
+    Message::NewLink(LinkBridgePort::new(port).hairpin(true).isolated(false).build())
 }
 
 fn vxlan_message(name: &str, mac: MacAddress, mtu: u32, id: u32, local: IpAddr, port: u16) -> LinkMessage {
@@ -351,7 +354,8 @@ impl fmt::Display for Change {
             Self::AddBridgedVeth(BridgedVeth { name, bridge, mtu, peer, .. }) => {
                 write!(f, "link add {name} mtu {mtu} master {bridge} type veth peer name {peer}")
             }
-            Self::EnableHairpin(name) => write!(f, "link set {name} type bridge_slave hairpin on"),
+            Self::OpenPort(name) => write!(f, "link set {name} type bridge_slave hairpin on isolated off"),
+            Self::SetAlias(name, alias) => write!(f, "link set {name} alias {alias:?}"),
             Self::ReplaceSubnetAddress(name, net) => write!(f, "address replace {net} brd + dev {name}"),
             Self::AddWireGuard(name) => write!(f, "link add {name} type wireguard"),
             Self::RenewFloatingAddress(name, address, seconds) => {

@@ -30,14 +30,27 @@ use crate::netlink::{self, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket};
 const IP_FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Inet6];
 /// Size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
+const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_SLAVE_DATA: u16 = 5;
+const IFLA_BRPORT_MODE: u16 = 4;
+const IFLA_BRPORT_ISOLATED: u16 = 33;
 
 #[derive(Default)]
 pub(super) struct LinkDetails {
     pub index: u32,
     pub name: String,
     pub up: bool,
+    /// It is up and has a carrier.
+    pub is_running: bool,
     pub mtu: u32,
     pub mac: Option<MacAddress>,
+    pub alias: String,
+    /// The index of its bridge.
+    pub master: Option<u32>,
+    /// The index of a veth's other end, in that end's network namespace.
+    pub peer: Option<u32>,
+    /// Whether it is as after [`Change::OpenPort`].
+    pub is_open_port: bool,
     /// Empty unless the link is a VXLAN device.
     pub vxlan: Vec<InfoVxlan>,
 }
@@ -177,6 +190,19 @@ impl RouteSocket {
         Ok(self.route_messages(protocol)?.iter().filter_map(decode_destination).collect())
     }
 
+    /// The destinations that the main table routes to a link.
+    pub(super) fn destinations_of_link(&self, link: u32) -> Result<Vec<IpNet>, LinkError> {
+        let through_link = RouteAttribute::Oif(link);
+        let mut request = RouteMessage::default();
+        request.attributes.push(through_link.clone());
+
+        let all = self.dump("list routes", &Message::GetRoute(request), &IP_FAMILIES, RouteMessage::parse)?;
+        let selected = all.iter().filter(|route| {
+            route.header.table == RouteHeader::RT_TABLE_MAIN && route.attributes.contains(&through_link)
+        });
+        Ok(selected.filter_map(decode_destination).collect())
+    }
+
     fn route_messages(&self, protocol: u8) -> Result<Vec<RouteMessage>, LinkError> {
         let mut found = Vec::new();
         for family in IP_FAMILIES {
@@ -235,12 +261,17 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
     let mut link = LinkDetails {
         index: header.index,
         up: header.flags.contains(LinkFlags::Up),
+        is_running: header.flags.contains(LinkFlags::Running),
+        is_open_port: is_open_port(&body[LINK_HEADER_BYTES..]),
         ..LinkDetails::default()
     };
 
     for attribute in NlasIterator::new(&body[LINK_HEADER_BYTES..]) {
         match LinkAttribute::parse_with_param(&attribute?, header.interface_family) {
             Ok(LinkAttribute::IfName(name)) => link.name = name,
+            Ok(LinkAttribute::IfAlias(alias)) => link.alias = alias,
+            Ok(LinkAttribute::Controller(index)) => link.master = Some(index),
+            Ok(LinkAttribute::Link(index)) => link.peer = Some(index),
             Ok(LinkAttribute::Mtu(mtu)) => link.mtu = mtu,
             Ok(LinkAttribute::Address(bytes)) => link.mac = bytes.try_into().ok().map(MacAddress),
             Ok(LinkAttribute::LinkInfo(all)) => {
@@ -254,6 +285,14 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
         }
     }
     Ok(link)
+}
+
+/// Reads only the two flags, for the same reason.
+fn is_open_port(attributes: &[u8]) -> bool {
+    let info = netlink::find_attribute(attributes, IFLA_LINKINFO).unwrap_or_default();
+    let port = netlink::find_attribute(info, IFLA_INFO_SLAVE_DATA).unwrap_or_default();
+    let is_set = |flag| netlink::find_attribute(port, flag) == Some(&[1]);
+    is_set(IFLA_BRPORT_MODE) && !is_set(IFLA_BRPORT_ISOLATED)
 }
 
 /// Whether a notification is about a floating address, which is renewed all the time.

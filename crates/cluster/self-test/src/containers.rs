@@ -1,20 +1,20 @@
-//! Starts a container as the kubelet would. It is on the host's network, so that it needs no CNI plugin.
+//! Starts a container as the kubelet would, with a log and volumes. It is on the host's network, so that it needs no CNI plugin.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use cri::messages::{
     ContainerConfig, ContainerMetadata, ContainerState, ContainerStatusRequest, CreateContainerRequest,
-    ImageSpec, LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext,
-    ListContainersRequest, NamespaceMode, ProfileType, RemoveImageRequest, SecurityProfile,
-    StartContainerRequest,
+    ImageSpec, LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext, NamespaceMode,
+    ProfileType, RemoveImageRequest, SecurityProfile, StartContainerRequest,
 };
 use kubelet::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
 use kubelet::self_test_link::PodSettings;
 use pod_rules::node_problems::{CONTAINER_PROBLEM, PODS_CANNOT_START};
 use preflight::Runtime;
 
-use crate::node::TestedNode;
+use crate::node::{TestedNode, test_labels};
 use crate::report::{Check, Outcome};
-use crate::sandboxes::{self, is_inconclusive, not_started};
+use crate::sandboxes::{self, not_started, obstacle_of};
+use crate::{directories, pod_files};
 
 /// For the built-in runtime, which has no sandbox image.
 const IMAGE: &str = "skiff.local/self-test:1";
@@ -31,18 +31,27 @@ enum Restrictions {
 pub async fn check(node: &TestedNode, pods: &PodSettings) -> Check {
     const RESTRICTED: &str = "a container with a memory limit and seccomp";
 
+    if let Err(error) = pod_files::create(pods) {
+        return Check::failed(
+            PODS_CANNOT_START,
+            &format!("a pod gets no log or volume: {error:#}"),
+            &[],
+            directories::REMEDY,
+        );
+    }
+
     let error = match run_container(node, pods, Restrictions::LimitAndSeccomp).await {
         Ok(()) => return Check::new(PODS_CANNOT_START, Outcome::Passed, &format!("{RESTRICTED} runs")),
-        Err(error) if is_inconclusive(&error) => {
-            return not_started(node, PODS_CANNOT_START, "a container", &error);
-        }
         Err(error) => error,
     };
+    if obstacle_of(node, pods, &error).await.is_some() {
+        return not_started(node, pods, PODS_CANNOT_START, "a container", &error).await;
+    }
 
     // A node that can run some pods must still get them.
     match run_container(node, pods, Restrictions::Defaults).await {
-        Ok(()) => not_started(node, CONTAINER_PROBLEM, RESTRICTED, &error),
-        Err(error) => not_started(node, PODS_CANNOT_START, "a container", &error),
+        Ok(()) => not_started(node, pods, CONTAINER_PROBLEM, RESTRICTED, &error).await,
+        Err(error) => not_started(node, pods, PODS_CANNOT_START, "a container", &error).await,
     }
 }
 
@@ -52,7 +61,9 @@ async fn run_container(node: &TestedNode, pods: &PodSettings, restrictions: Rest
     let config = ContainerConfig {
         metadata: Some(ContainerMetadata { name: "pause".to_owned(), attempt: 0 }),
         image: image_spec(image),
-        labels: sandboxes::labels(),
+        labels: test_labels(),
+        log_path: pod_files::LOG.to_owned(),
+        mounts: pod_files::mounts(pods),
         linux: Some(linux_config(pods, restrictions)),
         ..Default::default()
     };
@@ -74,6 +85,9 @@ async fn run_container(node: &TestedNode, pods: &PodSettings, restrictions: Rest
         status.exit_code,
         status.message
     );
+
+    let log = pods.log_dir.join(pod_files::LOG);
+    offload::fs::metadata(&log).with_context(|| format!("it has no log at {}", log.display()))?;
     Ok(())
 }
 
@@ -115,7 +129,8 @@ async fn prepare_image(node: &TestedNode) -> Result<&'static str> {
         env: vec!["PATH=/".to_owned()],
     };
     let path = std::path::absolute(node.setup.data_dir.join("agent/self-test.tar"))?;
-    offload::fs::write(&path, image.pack(&host::system::machine()?.architecture)?)?;
+    let archive = image.pack(&host::system::machine()?.architecture)?;
+    offload::fs::write(&path, archive).with_context(|| format!("failed to write {}", path.display()))?;
 
     let imported = node.runtime.import_archive(&path).await;
     offload::fs::remove_file(&path)?;
@@ -126,15 +141,4 @@ async fn prepare_image(node: &TestedNode) -> Result<&'static str> {
 pub async fn remove_image(node: &TestedNode) -> Result<()> {
     node.runtime.remove_image(RemoveImageRequest { image: image_spec(IMAGE) }).await?;
     Ok(())
-}
-
-/// Whether any pod has a running container. If the runtime does not tell, there may be one.
-pub async fn pods_are_running(node: &TestedNode) -> bool {
-    let Ok(listed) = node.runtime.list_containers(ListContainersRequest::default()).await else {
-        return true;
-    };
-    listed.containers.iter().any(|container| {
-        container.state() == ContainerState::ContainerRunning
-            && !container.labels.contains_key(sandboxes::LABEL)
-    })
 }

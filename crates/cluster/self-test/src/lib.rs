@@ -1,18 +1,42 @@
-//! A node tries what its pods will need: it starts a container, writes packet rules, and sends packets from a pod's network.
+//! A node finds out whether it can run pods, and says so in its Node's conditions.
 //!
-//! `containers`, `traffic` and `peers` are the checks. They use `sandboxes` and `probes`, and give a `report`. `runner` repeats them,
-//! and publishes failures as `conditions`. Only a real attempt that fails counts as a failure; `preflight` then looks for its cause.
+//! The self-test tries what pods will need: `containers`, `traffic` and `peers` are its checks. They use `sandboxes`, `pod_files`,
+//! `probes` and `shortages`, and give a `report`. `runner` repeats them. Only a real attempt that fails counts as a failure;
+//! `preflight` then looks for its cause.
+//!
+//! `monitor` adds the `findings` that need no test, from `real_pods`, `directories`, `components` and `postponement`. It publishes
+//! both as `conditions`, and asks for a test when something has changed.
 
-mod between_tests;
+mod components;
 mod conditions;
 mod containers;
+mod directories;
+mod findings;
+mod monitor;
 mod node;
 mod peers;
+mod pod_files;
+mod postponement;
 mod probes;
+mod real_pods;
 pub mod report;
 mod runner;
 mod sandboxes;
+mod shortages;
 mod traffic;
 
+use std::sync::Arc;
+
 pub use node::TestedNode;
-pub use runner::run;
+use small_code::SpawnBoxed;
+
+/// Runs until shutdown.
+pub async fn run(node: TestedNode) {
+    let node = Arc::new(node);
+    let progress = Arc::<runner::Progress>::default();
+
+    // A task of its own, since a test can hang on a disk.
+    let monitor = monitor::run(node.clone(), progress.clone());
+    node.context.tasks.spawn_boxed(node.context.shutdown.clone().run_until_cancelled_owned(monitor));
+    runner::run(&node, &progress).await;
+}

@@ -5,12 +5,21 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api_client::Context;
+use cri::messages::{ContainerState, ListContainersRequest, StringMap};
 use kube_proxy::status::ProxyHealth;
+use kube_proxy::test_service::TestService;
 use kubelet::self_test_link::SelfTestLink;
 use network_policy::SelfTestAccess;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
+
+const LABEL: &str = "skiff.dev/self-test";
+
+/// The labels of the test's sandboxes and containers. A pod could have this one too, but never alone.
+pub(crate) fn test_labels() -> StringMap {
+    [(LABEL.to_owned(), "true".to_owned())].into()
+}
 
 /// The settings of a node, and what its components tell the self-test.
 pub struct TestedNode {
@@ -24,7 +33,7 @@ pub struct TestedNode {
     pub settings: preflight::Node,
     /// `None` with another pod network.
     pub pod_mtu: Option<u32>,
-    /// Without this, only the conditions of earlier tests are removed.
+    /// Without this, only what shows without a test is reported.
     pub is_enabled: bool,
     /// The container runtime.
     pub runtime: cri::Client,
@@ -32,6 +41,8 @@ pub struct TestedNode {
     pub kubelet: SelfTestLink,
     /// kube-proxy.
     pub proxy: ProxyHealth,
+    /// The Service that kube-proxy serves for the test.
+    pub service: TestService,
     /// The NetworkPolicy controller, if it runs.
     pub policy: Option<SelfTestAccess>,
     /// The addresses that the built-in DNS serves, once that is known.
@@ -41,6 +52,16 @@ pub struct TestedNode {
 }
 
 impl TestedNode {
+    /// Whether any pod has a running container. If the runtime does not tell, there may be one.
+    pub(crate) async fn has_running_pods(&self) -> bool {
+        let Ok(listed) = self.runtime.list_containers(ListContainersRequest::default()).await else {
+            return true;
+        };
+        listed.containers.iter().any(|container| {
+            container.state() == ContainerState::ContainerRunning && !container.labels.contains_key(LABEL)
+        })
+    }
+
     /// Paces attempts at something, for at most `limit`.
     pub(crate) fn attempts(&self, limit: Duration) -> Attempts<'_> {
         Attempts {

@@ -23,6 +23,22 @@ pub(crate) enum Outcome {
     Failed,
 }
 
+/// Why a check was postponed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// Something on the node that real pods need too.
+    #[default]
+    Node,
+    /// Pods have used up what the test needs, or its earlier sandboxes are in the way.
+    OnlyForTest,
+    /// The API server is out of reach, which the Ready condition tells.
+    ApiServer,
+}
+
+pub(crate) fn shorten(message: &str) -> String {
+    message.trim().chars().take(MAX_MESSAGE_CHARACTERS).collect()
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Check {
     /// The node condition that reports its failure.
@@ -31,12 +47,24 @@ pub(crate) struct Check {
     pub message: String,
     /// The likely causes of a failure, and what to do.
     pub remedies: Vec<String>,
+    #[serde(skip)]
+    pub obstacle: Obstacle,
 }
 
 impl Check {
     pub fn new(condition: &str, outcome: Outcome, message: &str) -> Self {
-        let message = message.trim().chars().take(MAX_MESSAGE_CHARACTERS).collect();
-        Self { condition: condition.to_owned(), outcome, message, remedies: Vec::new() }
+        let message = shorten(message);
+        Self {
+            condition: condition.to_owned(),
+            outcome,
+            message,
+            remedies: Vec::new(),
+            obstacle: Obstacle::Node,
+        }
+    }
+
+    pub fn postponed(condition: &str, obstacle: Obstacle, message: &str) -> Self {
+        Self { obstacle, ..Self::new(condition, Outcome::Postponed, message) }
     }
 
     /// A failure with the causes that were found, or else with `fallback` as its remedy.
@@ -95,6 +123,13 @@ impl Report {
     /// Whether every check that applies has a result.
     pub fn is_complete(&self) -> bool {
         self.checks.iter().all(|check| check.outcome != Outcome::Postponed)
+    }
+
+    /// The first check that something on this node has postponed.
+    pub(crate) fn first_postponed(&self) -> Option<&Check> {
+        self.checks
+            .iter()
+            .find(|check| check.outcome == Outcome::Postponed && check.obstacle != Obstacle::ApiServer)
     }
 
     /// Whether this report cannot tell that a condition is over. All checks but those of packet rules need a pod that starts.

@@ -1,5 +1,6 @@
-//! Runs the checks at the start and from time to time, and publishes what they find.
+//! Runs the checks at the start and from time to time.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join;
@@ -7,19 +8,20 @@ use kubelet::self_test_link::{PodSettings, Verdict};
 use offload::PathExt;
 use pod_rules::node_problems::{self, PACKET_RULES_PROBLEM, PODS_CANNOT_START};
 use preflight::{Runtime, Status};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use transport::retry::Backoff;
 
 use crate::node::TestedNode;
-use crate::report::{Check, Outcome, Report};
-use crate::{between_tests, conditions, containers, sandboxes, traffic};
+use crate::report::{Check, Obstacle, Outcome, Report};
+use crate::{containers, sandboxes, traffic};
 
 /// The time between tests that pass.
 const INTERVAL: Duration = Duration::from_hours(1);
 /// The time between tests that fail or are incomplete.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(5_000, 120_000);
-/// How often the components' own failures, and the report's file, are looked at.
-const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the findings, and the report's file, are looked at.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a target may be silent, and how long in the second run that confirms a failure.
 const FIRST_LIMIT: Duration = Duration::from_secs(2);
 const CONFIRMING_LIMIT: Duration = Duration::from_secs(15);
@@ -30,14 +32,50 @@ const RUNTIME_TIMEOUT: Duration = Duration::from_secs(30);
 /// At shutdown, a test has this long to remove its sandboxes. The next start removes what is left.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
+#[derive(Clone, Default)]
+pub struct TestState {
+    /// Of this agent's last test.
+    pub report: Option<Report>,
+    pub is_testing: bool,
+    /// Counts the tests that nothing on this node has postponed.
+    pub results: u64,
+}
+
+/// What the runner and the monitor tell each other.
+#[derive(Default)]
+pub struct Progress {
+    pub state: watch::Sender<TestState>,
+    is_requested: AtomicBool,
+}
+
+impl Progress {
+    /// Asks for a test that begins after this call.
+    pub fn request_test(&self) {
+        self.is_requested.store(true, Ordering::Relaxed);
+    }
+
+    fn begin_test(&self) {
+        self.is_requested.store(false, Ordering::Relaxed);
+        self.state.send_modify(|state| state.is_testing = true);
+    }
+
+    fn end_test(&self, report: &Report) {
+        self.state.send_modify(|state| {
+            state.is_testing = false;
+            state.results += u64::from(report.first_postponed().is_none());
+            state.report = Some(report.clone());
+        });
+    }
+}
+
 /// Runs until shutdown.
-pub async fn run(node: TestedNode) {
+pub async fn run(node: &TestedNode, progress: &Progress) {
     let grace_over = async {
         node.context.shutdown.cancelled().await;
         sleep(SHUTDOWN_GRACE).await;
     };
     tokio::select! {
-        _ = join(keep_testing(&node), clean_up_if_disabled(&node)) => {}
+        _ = join(keep_testing(node, progress), clean_up_if_disabled(node)) => {}
         () = grace_over => {}
     }
 }
@@ -54,12 +92,13 @@ async fn clean_up_if_disabled(node: &TestedNode) {
     }
 }
 
-async fn keep_testing(node: &TestedNode) {
+async fn keep_testing(node: &TestedNode, progress: &Progress) {
     let shutdown = &node.context.shutdown;
     let mut backoff = RETRY_BACKOFF;
     let mut previous = None;
 
     loop {
+        progress.begin_test();
         let mut report = run_checks(node, FIRST_LIMIT).await;
         if report.has_failures() && shutdown.run_until_cancelled(sleep(CONFIRMATION_DELAY)).await.is_some() {
             report = run_checks(node, CONFIRMING_LIMIT).await;
@@ -69,6 +108,7 @@ async fn keep_testing(node: &TestedNode) {
         }
 
         update_verdict(node, &report).await;
+        progress.end_test(&report);
         let mut is_saved = true;
         if previous.as_ref() != Some(&report) || !has_report_file(node) {
             log_report(&report);
@@ -87,9 +127,13 @@ async fn keep_testing(node: &TestedNode) {
 
         // Removing the report asks for another test.
         let deadline = Instant::now() + delay;
-        let is_due =
-            || Instant::now() >= deadline || (is_saved && !has_report_file(node)) || is_kubelet_waiting(node);
-        if shutdown.run_until_cancelled(publish_until(node, &report, is_due)).await.is_none() {
+        let is_due = || {
+            Instant::now() >= deadline
+                || (is_saved && !has_report_file(node))
+                || progress.is_requested.load(Ordering::Relaxed)
+                || is_kubelet_waiting(node)
+        };
+        if shutdown.run_until_cancelled(wait_until(node, &report, is_due)).await.is_none() {
             return;
         }
         previous = Some(report);
@@ -160,7 +204,11 @@ async fn try_pods(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec
 
     let sandbox_removal = sandboxes::remove_all(node, pods).await;
     if let Err(error) = sandbox_removal.and(image_removal) {
-        checks.push(Check::new(PODS_CANNOT_START, Outcome::Postponed, &format!("removing a pod: {error:#}")));
+        checks.push(Check::postponed(
+            PODS_CANNOT_START,
+            Obstacle::OnlyForTest,
+            &format!("removing a pod: {error:#}"),
+        ));
     }
     checks
 }
@@ -200,7 +248,7 @@ async fn update_verdict(node: &TestedNode, report: &Report) {
     }
 
     let verdict = match report.problem(PODS_CANNOT_START) {
-        Some(_) if !containers::pods_are_running(node).await => Verdict::NotReady(format!(
+        Some(_) if !node.has_running_pods().await => Verdict::NotReady(format!(
             "the node's self-test has failed; see the condition {PODS_CANNOT_START}"
         )),
         _ => Verdict::MayBeReady,
@@ -223,38 +271,9 @@ fn log_report(report: &Report) {
     }
 }
 
-/// Keeps the conditions current until the next test: those of the report, and later failures.
-async fn publish_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> bool) {
-    let mut published = None;
-    let mut has_warned = false;
-    let mut earlier_failures = between_tests::failures(node);
-
+/// Returns when the next test is due.
+async fn wait_until(node: &TestedNode, report: &Report, is_due: impl Fn() -> bool) {
     loop {
-        // A single failed write is usually repeated with success.
-        let failures = between_tests::failures(node);
-        let mut current = report.clone();
-        if !earlier_failures.is_empty() {
-            current.checks.extend(failures.clone());
-        }
-        earlier_failures = failures;
-
-        if published.as_ref() != Some(&current) {
-            match conditions::publish(node, &current).await {
-                Ok(()) => published = Some(current),
-                Err(kube::Error::Api(status)) if status.code != 404 && !has_warned => {
-                    has_warned = true;
-                    tracing::warn!(
-                        error = status.message,
-                        "the API server refuses the self-test's conditions; retrying"
-                    );
-                }
-                // The kubelet reports an API server that is down, or a Node that is missing.
-                Err(error) => {
-                    tracing::debug!(%error, "failed to publish the self-test's conditions; retrying")
-                }
-            }
-        }
-
         sleep(POLL_INTERVAL).await;
         if is_due() {
             return;

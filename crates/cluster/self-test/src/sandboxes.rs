@@ -7,42 +7,30 @@ use anyhow::{Result, ensure};
 use cri::messages::{
     LinuxPodSandboxConfig, LinuxSandboxSecurityContext, ListPodSandboxRequest, NamespaceMode,
     NamespaceOption, PodSandboxConfig, PodSandboxFilter, PodSandboxMetadata, RemovePodSandboxRequest,
-    RunPodSandboxRequest, StopPodSandboxRequest, StringMap,
+    RunPodSandboxRequest, StopPodSandboxRequest,
 };
 use host::cgroup::Limits;
 use kubelet::self_test_link::PodSettings;
 use tokio::time::{Instant, sleep};
 
-use crate::node::TestedNode;
-use crate::report::{Check, Outcome};
-
-pub const LABEL: &str = "skiff.dev/self-test";
+use crate::node::{TestedNode, test_labels};
+use crate::report::{Check, Obstacle};
+use crate::{pod_files, shortages};
 
 /// Enough for a test and its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
 const MAX_SANDBOXES: usize = 8;
-const TOO_MANY_SANDBOXES: &str = "the pods of earlier tests are still there";
 
 /// How long a killed process may take to leave its cgroup, and how often that is checked.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Errors that say that the node is full. It has other conditions for that, or it is the scheduler's concern.
-const SHORTAGES: [&str; 6] = [
-    TOO_MANY_SANDBOXES,
-    "no space left",
-    "no ip addresses available",
-    "cannot allocate memory",
-    "resource temporarily unavailable",
-    "deadline exceeded",
-];
+#[derive(Debug, thiserror::Error)]
+#[error("the pods of earlier tests are still there")]
+struct TooManySandboxes;
 
 pub struct Sandbox {
     pub id: String,
     pub config: PodSandboxConfig,
-}
-
-pub fn labels() -> StringMap {
-    [(LABEL.to_owned(), "true".to_owned())].into()
 }
 
 pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
@@ -55,7 +43,7 @@ pub fn namespaces(network: NamespaceMode) -> Option<NamespaceOption> {
 
 /// The sandbox stays until [`remove_all`].
 pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode) -> Result<Sandbox> {
-    ensure!(list_ids(node).await?.len() < MAX_SANDBOXES, TOO_MANY_SANDBOXES);
+    ensure!(list_ids(node).await?.len() < MAX_SANDBOXES, TooManySandboxes);
 
     // As for a pod, the parent cgroup must exist first. The runtime would create it without emptying a container's root
     // cgroup, and the kernel would then refuse all processes below that root.
@@ -74,7 +62,8 @@ pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode
             uid,
             attempt: 0,
         }),
-        labels: labels(),
+        log_directory: pods.log_dir.display().to_string(),
+        labels: test_labels(),
         linux: Some(LinuxPodSandboxConfig {
             cgroup_parent: pods.cgroup_parent.clone(),
             security_context: Some(security),
@@ -87,11 +76,12 @@ pub async fn start(node: &TestedNode, pods: &PodSettings, network: NamespaceMode
     Ok(Sandbox { id: node.runtime.run_pod_sandbox(request).await?.pod_sandbox_id, config })
 }
 
-/// Removes the sandboxes of this test and of interrupted ones, with their containers and their cgroup.
+/// Removes the sandboxes of this test and of interrupted ones, with their containers, files and cgroup.
 pub async fn remove_all(node: &TestedNode, pods: &PodSettings) -> Result<()> {
     if let Some(policy) = &node.policy {
         policy.set_addresses(Vec::new());
     }
+    node.service.delete();
 
     let mut result = Ok(());
     for id in list_ids(node).await? {
@@ -100,6 +90,9 @@ pub async fn remove_all(node: &TestedNode, pods: &PodSettings) -> Result<()> {
     result?;
 
     // The test's results hold all the same, and the next test tries again.
+    if let Err(error) = pod_files::remove(pods) {
+        tracing::warn!(error = format!("{error:#}"), "failed to remove the self-test's files");
+    }
     if let Err(error) = remove_cgroup(pods).await {
         tracing::warn!(%error, cgroup = pods.cgroup_parent, "failed to remove the self-test's cgroup");
     }
@@ -121,10 +114,13 @@ async fn remove_cgroup(pods: &PodSettings) -> io::Result<()> {
 }
 
 async fn list_ids(node: &TestedNode) -> Result<Vec<String>> {
-    let filter = Some(PodSandboxFilter { label_selector: labels(), ..Default::default() });
+    let filter = Some(PodSandboxFilter { label_selector: test_labels(), ..Default::default() });
     let listed = node.runtime.list_pod_sandbox(ListPodSandboxRequest { filter }).await?.items;
-    // A pod could have the label too, but its sandbox would have further ones.
-    Ok(listed.into_iter().filter(|sandbox| sandbox.labels == labels()).map(|sandbox| sandbox.id).collect())
+    Ok(listed
+        .into_iter()
+        .filter(|sandbox| sandbox.labels == test_labels())
+        .map(|sandbox| sandbox.id)
+        .collect())
 }
 
 async fn remove(node: &TestedNode, id: String) -> Result<()> {
@@ -133,32 +129,39 @@ async fn remove(node: &TestedNode, id: String) -> Result<()> {
     Ok(())
 }
 
-/// Whether an error says nothing about the machine: the runtime is restarting, slow or full.
-pub fn is_inconclusive(error: &anyhow::Error) -> bool {
-    if let Some(cri::Error::Unavailable(_) | cri::Error::Deadline(_) | cri::Error::NotFound(_)) =
-        error.downcast_ref()
-    {
-        return true;
+/// Why an error says nothing about the machine, if so: the runtime is restarting or slow, or the node is full.
+pub async fn obstacle_of(node: &TestedNode, pods: &PodSettings, error: &anyhow::Error) -> Option<Obstacle> {
+    if error.is::<TooManySandboxes>() || shortages::lacks_pids_or_memory(node, pods).await {
+        return Some(Obstacle::OnlyForTest);
     }
 
-    let text = format!("{error:#}").to_lowercase();
-    SHORTAGES.iter().any(|shortage| text.contains(shortage))
+    match error.downcast_ref() {
+        Some(cri::Error::Unavailable(_) | cri::Error::Deadline(_) | cri::Error::NotFound(_)) => {
+            Some(Obstacle::Node)
+        }
+        _ => None,
+    }
 }
 
 /// The check for a `subject` that did not start.
-pub fn not_started(node: &TestedNode, condition: &str, subject: &str, error: &anyhow::Error) -> Check {
+pub async fn not_started(
+    node: &TestedNode,
+    pods: &PodSettings,
+    condition: &str,
+    subject: &str,
+    error: &anyhow::Error,
+) -> Check {
     let reason = match error.downcast_ref() {
-        Some(cri::Error::Failed { message, .. }) => message.clone(),
-        _ => format!("{error:#}"),
+        Some(cri::Error::Failed { message, .. }) => without_ids(message),
+        _ => without_ids(&format!("{error:#}")),
     };
-    if is_inconclusive(error) {
-        return Check::new(condition, Outcome::Postponed, &format!("{subject}: {reason}"));
+    if let Some(obstacle) = obstacle_of(node, pods, error).await {
+        return Check::postponed(condition, obstacle, &format!("{subject}: {reason}"));
     }
 
     let causes = preflight::container_problems(&node.setup);
     let fallback = "Look for denials of AppArmor, SELinux or seccomp in the kernel's log: dmesg";
-    let message = format!("{subject} does not start: {}", without_ids(&reason));
-    Check::failed(condition, &message, &causes, fallback)
+    Check::failed(condition, &format!("{subject} does not start: {reason}"), &causes, fallback)
 }
 
 /// Each attempt has other IDs, and a failure that reads the same is not written again.

@@ -1,6 +1,6 @@
-//! Sends packets from a sandbox to a second one, to DNS and to the API server's Service.
+//! Sends packets from a sandbox to a second one, directly and through a Service, to DNS and to the API server's Service.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +9,9 @@ use api_client::Api;
 use api_machinery::value_ext::ValueExt;
 use cri::messages::{NamespaceMode, PodSandboxStatusRequest, StatusRequest};
 use futures::future::join_all;
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube_proxy::test_service::{TestRoute, TestService};
 use kubelet::self_test_link::PodSettings;
 use offload::fs::File;
 use pod_rules::node_problems::{POD_NETWORK_PROBLEM, PODS_CANNOT_START};
@@ -18,8 +19,8 @@ use serde_json::Value;
 
 use crate::node::TestedNode;
 use crate::probes::{Network, Probe};
-use crate::report::{Check, Outcome};
-use crate::{peers, sandboxes};
+use crate::report::{Check, Obstacle, Outcome};
+use crate::{peers, sandboxes, shortages};
 
 /// How long the node's components may take to get ready for the test.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,15 +43,27 @@ fn skipped(reason: &str) -> Check {
 /// `limit` is how long a target may be silent.
 pub async fn check(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Vec<Check> {
     // Other plugins look each sandbox up as a Pod, and have policies of their own.
-    if pods.cni_config_dir.as_deref().is_none_or(kubelet::network::is_extended) {
+    if !pods.has_only_own_network() {
         return vec![skipped("the pod network, which has CNI plugins other than Skiff's")];
     }
 
     match try_network(node, pods, limit).await {
         Ok(checks) => checks,
         Err(error) => {
-            vec![Check::new(POD_NETWORK_PROBLEM, Outcome::Postponed, &format!("the pod network: {error:#}"))]
+            let obstacle = find_obstacle(node, &error).await;
+            vec![Check::postponed(POD_NETWORK_PROBLEM, obstacle, &format!("the pod network: {error:#}"))]
         }
+    }
+}
+
+/// Without the API server, the components that the test waits for cannot get ready either.
+async fn find_obstacle(node: &TestedNode, error: &anyhow::Error) -> Obstacle {
+    let api = Api::<Node>::all(node.context.client.clone());
+    let request = node.context.shutdown.run_until_cancelled(api.get(&node.settings.name));
+    if error.is::<kube::Error>() || !matches!(request.await, Some(Ok(_))) {
+        Obstacle::ApiServer
+    } else {
+        Obstacle::Node
     }
 }
 
@@ -67,9 +80,14 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
     for _ in 0..2 {
         match sandboxes::start(node, pods, NamespaceMode::Pod).await {
             Ok(sandbox) => started.extend(open_network(node, sandbox.id).await?),
+            Err(_) if shortages::is_cidr_full(node, pods).await? => {
+                return Ok(vec![skipped("the pod network, since pods have all addresses of the pod CIDR")]);
+            }
             Err(error) => {
-                let check = sandboxes::not_started(node, PODS_CANNOT_START, "a pod with an address", &error);
-                return Ok(vec![check]);
+                let subject = "a pod with an address";
+                return Ok(vec![
+                    sandboxes::not_started(node, pods, PODS_CANNOT_START, subject, &error).await,
+                ]);
             }
         }
     }
@@ -85,6 +103,8 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
             probe: Probe::Deliver { network: receiver.network.clone(), address },
         });
     }
+    let _listeners = add_service(node, receiver, &mut targets).await?;
+
     let (local, remote) = tokio::join!(
         probe_targets(node, sender, &targets, limit),
         peers::check(node, &sender.network, limit)
@@ -96,13 +116,56 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
     // A component that became unready during the test explains a failure, which is then postponed.
     if checks.iter().any(|check| check.outcome == Outcome::Failed) {
         cluster_targets(node).await?;
-        ensure!(node.proxy.last_error().is_none(), "the rules for Services are not up to date");
+        ensure!(!node.proxy.is_syncing(), "the rules for Services are not up to date");
         ensure!(
             node.policy.as_ref().is_none_or(|policy| policy.is_open()),
             "the NetworkPolicy rules have changed"
         );
     }
     Ok(checks)
+}
+
+/// Puts a Service in front of the receiver, and adds it to the targets. It accepts connections until the listeners are dropped.
+///
+/// Unlike the API server's Service, this one needs the bridge to translate the responses.
+async fn add_service(
+    node: &TestedNode,
+    receiver: &TestPod,
+    targets: &mut Vec<Target>,
+) -> Result<Vec<TcpListener>> {
+    if !node.settings.kube_proxy {
+        return Ok(Vec::new());
+    }
+
+    let mut routes = Vec::new();
+    let mut listeners = Vec::new();
+    for &endpoint in &receiver.addresses {
+        // The first address of a Service CIDR is never allocated.
+        let cidr = node.settings.service_cidrs.iter().find(|cidr| cidr.is_v4() == endpoint.is_ipv4());
+        let Some(cluster_ip) = cidr.and_then(|cidr| cidr.nth(0)) else { continue };
+
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "it listens in the test's sandbox, where no Service takes a port"
+        )]
+        let listen = || TcpListener::bind((endpoint, TestService::PORT));
+        listeners.push(offload::in_place(|| host::links::in_namespace(&receiver.network, listen))??);
+        routes.push(TestRoute { cluster_ip, endpoint });
+
+        let name =
+            if endpoint.is_ipv4() { "a pod through a Service" } else { "a pod through an IPv6 Service" };
+        targets.push(Target {
+            name: name.to_owned(),
+            probe: Probe::Connect((cluster_ip, TestService::PORT).into()),
+        });
+    }
+    node.service.create(&routes);
+
+    let mut attempts = node.attempts(START_TIMEOUT);
+    while !node.service.is_planned() {
+        ensure!(attempts.next().await, "kube-proxy has not read the Services yet");
+    }
+    Ok(listeners)
 }
 
 /// Fails while a component is not ready. Another DNS server or Service proxy is no target, since policies apply to it.
@@ -201,8 +264,8 @@ async fn probe_targets(node: &TestedNode, sender: &TestPod, targets: &[Target], 
     }
 
     let causes = preflight::firewall_problems(&node.setup, false).await;
-    let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), and check the sysctl \
-                    net.ipv4.ip_forward. If only the API server is out of reach, check its --advertise-address.";
+    let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), and for a routing \
+                    rule of a VPN (ip rule). If only the API server is out of reach, check its --advertise-address.";
     let message = format!("a pod does not reach {}", unreached.join(", "));
     Check::failed(POD_NETWORK_PROBLEM, &message, &causes, fallback)
 }

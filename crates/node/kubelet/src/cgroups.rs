@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use crate::cpu_manager::CpuManager;
 use crate::metrics::CGROUP_DURATION;
 use crate::pod::{spec, uid};
+use crate::pod_evidence::NodeIoError;
 use crate::podspec::{PodCgroupNames, cpu_shares, qos_class, with_cfs_period};
 
 pub(crate) struct CgroupManager {
@@ -36,7 +37,7 @@ pub(crate) struct CgroupManager {
 
 impl CgroupManager {
     /// Creates the pod's cgroup if it is missing, and sets its limits.
-    pub async fn apply(&self, pod: &Pod, limits: Limits) -> io::Result<()> {
+    pub async fn apply(&self, pod: &Pod, limits: Limits) -> Result<(), NodeIoError> {
         let Some(cgroups) = &self.cgroups else { return Ok(()) };
 
         let mut limits = with_cfs_period(limits, self.cfs_period);
@@ -53,9 +54,10 @@ impl CgroupManager {
         let is_new = self.known.lock().insert(uid(pod).to_owned(), burstable_millis).is_none();
 
         let started = Instant::now();
-        let result = cgroups.apply(&self.names.pod_cgroup(pod), &limits).await;
+        let group = self.names.pod_cgroup(pod);
+        let result = cgroups.apply(&group, &limits).await;
         CGROUP_DURATION.with([if is_new { "create" } else { "update" }]).observe_duration(started.elapsed());
-        result?;
+        result.map_err(NodeIoError::during("set up the cgroup", group))?;
 
         self.update_class_weights(cgroups).await;
         Ok(())

@@ -9,9 +9,9 @@
 //! A module imports only from its own layer and those before it:
 //!
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`,
-//!    `self_test_link`.
+//!    `pod_evidence`.
 //! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `hung_paths`, `api`, `events`, `runtime`, `network`,
-//!    `network_gate`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, and `worker_registry`, through which managers reach
+//!    `network_gate`, `self_test_link`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, and `worker_registry`, through which managers reach
 //!    pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
@@ -20,7 +20,7 @@
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
 //!    `topology_manager`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
-//!    `server`, `cloud_disks`, `host_shutdown`, `node_runtime`.
+//!    `pod_bridge`, `server`, `cloud_disks`, `host_shutdown`, `node_runtime`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
 //! 7. `kubelet`, which constructs and starts all of these, `options`, which turns flags into a [`Config`], and
 //!    `images_command`.
@@ -52,6 +52,7 @@ mod host_setup;
 pub mod host_shutdown;
 mod hung_paths;
 mod image_archives;
+mod image_names;
 mod images;
 pub mod images_command;
 mod isolation;
@@ -77,7 +78,9 @@ mod paths;
 mod pleg;
 mod plugin_watcher;
 mod pod;
+mod pod_bridge;
 mod pod_certificates;
+pub mod pod_evidence;
 mod pod_resources;
 mod pod_setup;
 mod pod_workers;

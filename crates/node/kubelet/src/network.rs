@@ -131,10 +131,19 @@ fn read(directory: &Path) -> Value {
 }
 
 fn appended_plugins(config: &Value) -> impl Iterator<Item = &Value> {
-    config
-        .array_field("plugins")
-        .iter()
-        .filter(|plugin| !["bridge", "portmap"].contains(&plugin.str_field("type")))
+    const OWN_TYPES: [&str; 2] = ["bridge", "portmap"];
+    let plugins = config.array_field("plugins");
+
+    let mut appended = Vec::new();
+    for (position, plugin) in plugins.iter().enumerate() {
+        // What stands in the place of a missing plugin of Skiff's is that plugin, with a damaged type.
+        let is_damaged =
+            OWN_TYPES.get(position).is_some_and(|own| plugins.iter().all(|other| other["type"] != *own));
+        if !is_damaged && !OWN_TYPES.contains(&plugin.str_field("type")) {
+            appended.push(plugin);
+        }
+    }
+    appended.into_iter()
 }
 
 /// Whether an add-on has put its own configuration beside Skiff's, or appended plugins to it.
@@ -143,20 +152,29 @@ pub fn is_extended(directory: &Path) -> bool {
         || appended_plugins(&read(directory)).next().is_some()
 }
 
+/// The node's pod CIDRs in Skiff's CNI configuration in `directory`.
+pub fn configured_subnets(directory: &Path) -> Vec<ipnet::IpNet> {
+    let config = read(directory);
+    let ranges = config["plugins"][0]["ipam"]["ranges"].array_or_empty().iter();
+    ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect()
+}
+
+/// Whether Skiff's network has given this address to a sandbox. `addresses` is the IPAM data directory.
+pub(crate) fn is_allocated(ip: &str, addresses: &Path) -> bool {
+    addresses.join(NAME).join(ip).is_present()
+}
+
 /// Whether Skiff's network gave a sandbox one of `ips` from a pod CIDR that the node no longer has. No other node routes to it.
 /// `directory` has Skiff's CNI configuration, and `addresses` is the IPAM data directory.
 pub(crate) fn has_outdated_address(ips: &[String], directory: &Path, addresses: &Path) -> bool {
-    let config = read(directory);
-    let ranges = config["plugins"][0]["ipam"]["ranges"].array_or_empty().iter();
-    let cidrs: Vec<ipnet::IpNet> =
-        ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect();
+    let cidrs = configured_subnets(directory);
     // Without a configuration there are no ranges: another pod network is in use.
     if cidrs.is_empty() {
         return false;
     }
 
     let is_outside = |ip: IpAddr| !cidrs.iter().any(|cidr| cidr.contains(&ip));
-    ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && addresses.join(NAME).join(ip).is_present())
+    ips.iter().any(|ip| ip.parse().is_ok_and(is_outside) && is_allocated(ip, addresses))
 }
 
 /// A file in a runtime's directory that would take precedence over Skiff's, or a user's file that Skiff's would displace.

@@ -14,8 +14,9 @@ use crate::cgroups::CgroupManager;
 use crate::dra::DraManager;
 use crate::paths::{Paths, unmount_and_remove};
 use crate::pod::uid;
-use crate::user_namespaces;
+use crate::pod_evidence::NodeIoError;
 use crate::volumes::VolumeManager;
+use crate::{files, self_test_link, user_namespaces};
 
 pub(crate) struct PodSetup {
     pub paths: Paths,
@@ -34,9 +35,17 @@ impl PodSetup {
         limits: Option<Limits>,
     ) -> anyhow::Result<Option<Timestamp>> {
         let directory = self.paths.pod_dir(uid(pod));
-        host::files::create_dir(&directory, 0o750)?;
-        host::files::create_dir(&directory.join("volumes"), 0o750)?;
-        host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
+        files::create_dir(&directory, 0o750)?;
+        files::create_dir(&directory.join("volumes"), 0o750)?;
+        // Logs often have a file system of their own, which may be frozen.
+        let log_dir = self.paths.log_dir(pod);
+        if !log_dir.is_directory() {
+            let created =
+                self.volumes.path_prober.run(&log_dir, |path| host::files::create_dir(path, 0o755)).await;
+            created
+                .unwrap_or_else(|hung| Err(std::io::Error::new(std::io::ErrorKind::TimedOut, hung)))
+                .map_err(NodeIoError::during("create", &log_dir))?;
+        }
 
         if let Some(limits) = limits {
             self.cgroups.apply(pod, limits).await?;
@@ -101,7 +110,7 @@ impl PodSetup {
     /// Tears down the pods whose UIDs are not `known`, and removes their directories.
     pub async fn remove_orphans(&self, known: &BTreeSet<String>) {
         for uid in directory_names(&self.paths.pods_dir()) {
-            if known.contains(&uid) {
+            if known.contains(&uid) || uid == self_test_link::POD_DIRECTORY {
                 continue;
             }
 

@@ -80,6 +80,15 @@ pub fn readiness(node: &Node) -> &str {
     conditions.find(|condition| condition.type_ == "Ready").map_or("True", |condition| &condition.status)
 }
 
+/// The conditions that say that pods do not start on it.
+pub fn start_problems(node: &Node) -> Vec<Cause> {
+    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let is_problem = |condition: &&NodeCondition| {
+        condition.type_ == node_problems::PODS_CANNOT_START && condition.status == "True"
+    };
+    conditions.filter(is_problem).map(condition_cause).collect()
+}
+
 /// The conditions that report a problem.
 pub fn problems(node: &Node) -> Vec<Cause> {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -106,7 +115,7 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
             Cause::new(text!("{}: {}", kind, message))
         }
         (kind, _) if node_problems::ALL.contains(&kind) => {
-            Cause::new(text!("its self-test reports {}: {}", kind, message))
+            Cause::new(text!("it reports {}: {}", kind, message))
                 .fix("On the node, read the agent's log and run: skiff check-config")
         }
         // Any other type could pass for a heading.

@@ -89,6 +89,17 @@ fn node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
     }
 }
 
+/// A node that is Ready for the sake of its running pods, but starts no others.
+fn failing_node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
+    let name = status::node_name(pod);
+    let node = snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name))?;
+    let problems = nodes::start_problems(node);
+    if problems.is_empty() {
+        return None;
+    }
+    Some(Cause::new(text!("its node {} cannot start pods", name)).because(problems))
+}
+
 fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     if let Some(cause) = node_cause(snapshot, pod) {
         return vec![cause];
@@ -104,6 +115,9 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let mut causes =
         if status::phase(pod) == "Pending" { pod_volumes::blocking_pvcs(snapshot, pod) } else { Vec::new() };
     causes.extend(container_causes(&subject));
+    if status::phase(pod) == "Pending" {
+        causes.extend(failing_node_cause(snapshot, pod));
+    }
     if status::is_ready(pod) {
         let missing = sources::missing_for(snapshot, subject.namespace(), subject.spec());
         if !missing.is_empty() {

@@ -18,14 +18,16 @@ use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::eviction::EvictionCounts;
-use crate::image_archives::ImportedNames;
+use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
 use crate::object_cache::ObjectCache;
+use crate::pod_bridge::CutOffSandboxes;
 use crate::pod_certificates::PodCertificateManager;
+use crate::pod_evidence::PodEvidence;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
 use crate::podspec::PodCgroupNames;
@@ -50,8 +52,11 @@ pub(crate) struct Kubelet {
     pub(super) groups: PodCgroupNames,
     pub(super) probe_counts: ProbeCounts,
     pub(super) imported_images: ImportedNames,
+    pub(super) archived_images: ArchivedImages,
     pub(super) evictions: EvictionCounts,
     pub(super) user_namespaced: UserNamespaceCounts,
+    pub(super) cut_off_sandboxes: CutOffSandboxes,
+    pub evidence: PodEvidence,
     /// Has the policy `none` until it is replaced.
     pub cpus: Arc<CpuManager>,
     /// `None` with the topology manager policy `none`.
@@ -90,8 +95,11 @@ impl Kubelet {
             groups: config.pod_cgroup_names(),
             probe_counts: ProbeCounts::default(),
             imported_images: ImportedNames::default(),
+            archived_images: ArchivedImages::default(),
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
+            cut_off_sandboxes: CutOffSandboxes::default(),
+            evidence: config.self_test.clone().unwrap_or_default().evidence,
             cpus: Arc::default(),
             devices: DeviceManager::new(context.clone(), &config),
             dra: DraManager::new(context.clone(), &config),
@@ -118,6 +126,7 @@ impl Kubelet {
             events.clone(),
             objects.clone(),
             tokens.clone(),
+            self.archived_images.clone(),
         )?);
 
         let projector = Arc::new(Projector {
@@ -153,6 +162,8 @@ impl Kubelet {
             devices: self.devices.clone(),
             dra: self.dra.clone(),
             tracer: self.tracer.clone(),
+            evidence: self.evidence.clone(),
+            cut_off_sandboxes: self.cut_off_sandboxes.clone(),
             topology: TopologyManager::new(self.aligner.clone(), self.cpus.clone(), self.devices.clone()),
             runtime_manager: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),
             setup: PodSetup {
@@ -204,6 +215,7 @@ impl Kubelet {
             events: self.events.clone(),
             entropy: self.context.entropy.clone(),
             counts: self.probe_counts.clone(),
+            evidence: self.evidence.clone(),
             epoch: tokio::time::Instant::now(),
         }
     }

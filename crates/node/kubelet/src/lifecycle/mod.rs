@@ -234,7 +234,7 @@ pub struct WorkerState {
     pub retry_at: BTreeMap<Operation, Timestamp>,
     /// Sandboxes that were stopped. One that died by itself holds its IP address and ports until then.
     pub stopped_sandboxes: BTreeSet<String>,
-    /// A sandbox whose IP address is from an earlier pod CIDR of the node.
+    /// A sandbox whose IP address is from an earlier pod CIDR of the node, or whose interface was deleted.
     pub unreachable_sandbox: Option<String>,
     pub awaits_devices: bool,
     pub volumes_ready: bool,

@@ -38,6 +38,8 @@ use crate::lifecycle::{
 use crate::node_info::NodeInfo;
 use crate::object_cache::ObjectCache;
 use crate::pod::{full_name, is_mirror, is_terminal, spec, uid, used_volumes};
+use crate::pod_bridge::CutOffSandboxes;
+use crate::pod_evidence::{self, PodEvidence};
 use crate::pod_setup::PodSetup;
 use crate::probes::{PodProbers, ProbeManager};
 use crate::runtime::{Runtime, observe_pod};
@@ -74,6 +76,8 @@ pub(crate) struct WorkerDeps {
     pub status: StatusManager,
     pub topology: TopologyManager,
     pub tracer: Option<Arc<Tracer>>,
+    pub evidence: PodEvidence,
+    pub cut_off_sandboxes: CutOffSandboxes,
 }
 
 /// Drives one pod from admission to deletion.
@@ -203,6 +207,7 @@ impl PodWorker {
         }
 
         self.release_from_managers();
+        self.deps.evidence.forget_pod(&self.pod);
         self.deps.setup.remove_directories(&self.pod);
     }
 
@@ -216,6 +221,11 @@ impl PodWorker {
                 fail_interrupted_containers(&self.deps.setup.paths.pod_dir(uid(&self.pod)), &mut runtime_pod);
                 if let Some(before) = &self.runtime {
                     crate::runtime_manager::count_container_exits(&self.pod, before, &runtime_pod);
+                }
+
+                // A request that timed out may have succeeded.
+                if runtime_pod.ready_sandbox().is_some() {
+                    self.deps.evidence.forget(&self.pod, pod_evidence::Step::Sandbox);
                 }
 
                 let runtime_pod = Arc::new(runtime_pod);
@@ -237,7 +247,8 @@ impl PodWorker {
         let paths = &self.deps.setup.paths;
         let config_dir = crate::paths::cni_config_dir_in(&paths.data_dir);
         let is_outdated = crate::network::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
-        is_outdated.then(|| sandbox.id.clone())
+        let is_cut_off = self.deps.cut_off_sandboxes.lock().contains(&sandbox.id);
+        (is_outdated || is_cut_off).then(|| sandbox.id.clone())
     }
 
     /// Decides once, and starts the actions.
@@ -252,6 +263,7 @@ impl PodWorker {
             || has_finished(&self.inputs(&self.granted_pod, &runtime, now));
         if terminating && self.worker_state.terminating_since.is_none() {
             self.worker_state.terminating_since = Some(now);
+            self.deps.evidence.forget_pod(&self.pod);
         }
 
         self.update_grants(&runtime, terminating);

@@ -20,6 +20,7 @@ use crate::lifecycle::resize::limits_before_restart;
 use crate::lifecycle::restart_all::{awaits_restart, starting_round};
 use crate::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
+use crate::pod_evidence::{Blame, NodeIoError, Step};
 use crate::podspec::pod_limits;
 use crate::runtime_manager::{
     AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer,
@@ -37,6 +38,8 @@ const START_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const ERR_IMAGE_PULL_DURATION: Duration = Duration::from_secs(3);
 /// As upstream, a pod waits this long for an attachment to become free. Then it fails, so that its controller replaces it.
 const ATTACH_LIMIT_TIMEOUT: Duration = Duration::from_secs(120);
+/// The reasons of a container that the runtime has not started.
+const RUNTIME_FAILURES: [&str; 3] = ["ImageInspectError", "CreateContainerError", "RunContainerError"];
 
 pub(super) enum Outcome {
     DevicesAllocated(Result<(), AdmissionError>),
@@ -365,6 +368,7 @@ impl PodWorker {
         // Setting up and refreshing volumes changes nothing in the runtime.
         self.is_runtime_stale |= op != Operation::Volumes;
 
+        self.record_evidence(&op, &outcome);
         let now = self.now();
         match outcome {
             Outcome::DevicesAllocated(result) => self.handle_device_allocation(result),
@@ -406,6 +410,44 @@ impl PodWorker {
             Outcome::ClaimsFailed(error) => self.handle_claims_failure(op, &error, now),
             Outcome::Plain(Ok(())) => self.handle_success(&op),
             Outcome::Plain(Err(error)) => self.handle_failure(op, &error, now),
+        }
+    }
+
+    fn record_evidence(&self, op: &Operation, outcome: &Outcome) {
+        if self.worker_state.terminating_since.is_some() {
+            return;
+        }
+
+        let evidence = &self.deps.evidence;
+        let pod = &self.granted_pod;
+        match (op, outcome) {
+            (_, Outcome::Volumes(Ok(_))) => evidence.forget(pod, Step::SetUp),
+            (_, Outcome::Volumes(Err(error))) => {
+                let cause = match error.downcast_ref() {
+                    Some(VolumeError::SetUp { reason, .. }) => reason,
+                    _ => error,
+                };
+                // Most failures here are of a missing ConfigMap or a volume's driver, which no self-test would explain.
+                if cause.is::<NodeIoError>() {
+                    evidence.record_failure(pod, Step::SetUp, Blame::of(pod, cause), error.to_string());
+                } else {
+                    evidence.forget(pod, Step::SetUp);
+                }
+            }
+            (Operation::Sandbox, Outcome::Plain(Ok(()))) => evidence.record_sandbox(pod),
+            (Operation::Sandbox, Outcome::Plain(Err(error))) => {
+                evidence.record_failure(pod, Step::Sandbox, Blame::of(pod, error), error.to_string());
+            }
+            // A runtime reports a wrong command as it does its own faults, so only a self-test can tell them apart.
+            (Operation::Start(name), Outcome::Started { result: Err(waiting), .. }) => {
+                let earlier =
+                    self.worker_state.containers.get(name).and_then(|record| record.waiting.as_ref());
+                let is_new = earlier.is_none_or(|earlier| earlier.reason != waiting.reason);
+                if is_new && RUNTIME_FAILURES.contains(&waiting.reason.as_str()) {
+                    evidence.record_symptom();
+                }
+            }
+            _ => {}
         }
     }
 

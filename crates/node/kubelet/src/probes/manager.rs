@@ -16,6 +16,7 @@ use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
 use crate::events::EventRecorder;
 use crate::lifecycle::{ProbeKind, ProbeResults, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::pod::{is_sidecar, spec};
+use crate::pod_evidence::PodEvidence;
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
 
@@ -47,6 +48,7 @@ pub(crate) struct ProbeManager {
     pub events: EventRecorder,
     pub entropy: Entropy,
     pub counts: ProbeCounts,
+    pub evidence: PodEvidence,
     /// The origin of the ticks that network probes share.
     pub epoch: tokio::time::Instant,
 }
@@ -183,6 +185,15 @@ impl PodProbers {
 
             if let Some(outcome) = update.outcome {
                 self.record_event(pod, &name, kind, outcome);
+            }
+
+            // The pod network may be what has failed.
+            let was_passing = kind != ProbeKind::Readiness || results.ready;
+            if update.verdict == Some(Verdict::Failure)
+                && was_passing
+                && worker_state.terminating_since.is_none()
+            {
+                self.manager.evidence.record_symptom();
             }
 
             match (kind, update.verdict) {

@@ -127,7 +127,7 @@ impl RuntimeManager {
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
 
-        host::files::create_dir(&self.paths.log_dir(pod), 0o755)?;
+        files::create_dir(&self.paths.log_dir(pod), 0o755)?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.cni
             .update_links()

@@ -9,12 +9,12 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
-use crate::log_links;
 use crate::pod::find_container;
 use crate::podspec::{
     ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_run_as_non_root,
 };
 use crate::volumes::MountParts;
+use crate::{files, log_links};
 
 pub(crate) struct StartRequest {
     pub name: String,
@@ -102,7 +102,7 @@ impl RuntimeManager {
             isolation: &isolation,
         };
         let mounts = self.volumes.container_mounts(pod, container, &parts).await.map_err(config_error)?;
-        host::files::create_dir(&log_dir.join(&container.name), 0o755)
+        files::create_dir(&log_dir.join(&container.name), 0o755)
             .map_err(|error| Waiting::new("CreateContainerError", error.to_string()))?;
 
         let target = start.target.as_ref().map(TargetContainer::require_id);

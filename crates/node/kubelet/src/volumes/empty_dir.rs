@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use offload::PathExt;
 
 use super::VolumeManager;
+use crate::pod_evidence::NodeIoError;
 use crate::podspec::{huge_pages, pod_limits};
 use crate::volume_ownership;
 
@@ -52,8 +53,9 @@ impl VolumeManager {
             Some(_) => bail!("mode must be between 0 and 01777"),
         };
 
-        if self.create_directory(path, medium)? {
-            volume_ownership::set_root(pod, path, mode)?;
+        if self.create_directory(path, medium).map_err(NodeIoError::during("create", path))? {
+            volume_ownership::set_root(pod, path, mode)
+                .map_err(NodeIoError::during("set the owner of", path))?;
         }
         Ok(())
     }

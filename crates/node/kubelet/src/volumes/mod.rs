@@ -43,6 +43,7 @@ use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
 use crate::paths::{Paths, clean_path, resolve_kubelet_path};
 use crate::pod::{uid, used_volumes};
+use crate::pod_evidence::NodeIoError;
 use crate::runtime::Runtime;
 use crate::standard_paths::cni::CniDirectories;
 use crate::volume_ownership;
@@ -324,7 +325,7 @@ impl VolumeManager {
         let Some(projected) = self.projector.collect_files(pod, pod_ips, volume).await? else {
             return Err(unsupported_type_error(volume));
         };
-        self.write_files(pod, volume, &path, projected.files)?;
+        self.write_files(pod, volume, &path, projected.files).map_err(NodeIoError::during("write", &path))?;
         Ok(projected.refresh_at)
     }
 

@@ -1,0 +1,63 @@
+//! What the node's own processes and components keep failing at.
+
+use host::ip_family::IpFamily;
+use host::network::node_sysctls;
+use host::tunables::sysctl;
+use pod_rules::node_problems::{PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM};
+
+use crate::findings::Finding;
+use crate::node::TestedNode;
+
+const KEEPS_TRYING: &str = "The agent keeps trying, and its log has the whole error.";
+
+pub fn failing_processes(node: &TestedNode) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (name, cause) in node.failing_processes.borrow().iter() {
+        let message = format!("{name} keeps failing: {cause}");
+        findings.push(Finding::new(PROCESS_PROBLEM, "ProcessKeepsFailing", &message, KEEPS_TRYING));
+    }
+    findings
+}
+
+pub fn failed_writes(node: &TestedNode) -> Vec<Finding> {
+    let errors = [
+        ("Services", node.proxy.last_error()),
+        ("NetworkPolicies", node.policy.as_ref().and_then(|policy| policy.last_error())),
+    ];
+
+    let mut findings = Vec::new();
+    for (feature, error) in errors {
+        let Some(error) = error else { continue };
+        let cause = error.lines().next().unwrap_or_default();
+        let message = format!("the rules for {feature} are no longer updated: {cause}");
+        findings.push(Finding::new(PACKET_RULES_PROBLEM, "RulesNotUpdated", &message, KEEPS_TRYING));
+    }
+    findings
+}
+
+/// What the agent should have repaired in the kernel, and has not.
+pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(error) = node.kubelet.bridge_failure.borrow().as_ref() {
+        let message = format!("the bridge {} cannot be repaired: {error}", kubelet::network::BRIDGE);
+        findings.push(Finding::new(POD_NETWORK_PROBLEM, "BridgeNotRepaired", &message, KEEPS_TRYING));
+    }
+    if node.pod_mtu.is_none() {
+        return findings;
+    }
+
+    for cidr in &node.settings.pod_cidrs {
+        let family = if cidr.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
+        for name in node_sysctls(family) {
+            if sysctl(name).is_ok_and(|value| value == 1) {
+                continue;
+            }
+
+            let name = name.replace('/', ".");
+            let message = format!("{name} is off and cannot be restored, so pods do not reach Services");
+            let remedy = format!("Run `sysctl -w {name}=1`, and stop the program that turns it off.");
+            findings.push(Finding::new(POD_NETWORK_PROBLEM, "SysctlNotRestored", &message, &remedy));
+        }
+    }
+    findings
+}

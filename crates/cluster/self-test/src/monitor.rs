@@ -1,0 +1,213 @@
+//! Keeps the Node's conditions current: those of the last test, and those that show between tests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kubelet::pod_evidence::Blame;
+use kubelet::self_test_link::PodSettings;
+use tokio::time::{Instant, timeout};
+use transport::retry::Backoff;
+
+use crate::directories::DirectoryProber;
+use crate::findings::{Debouncer, Finding};
+use crate::node::TestedNode;
+use crate::postponement::Postponement;
+use crate::real_pods::{self, Circumstances};
+use crate::report::Report;
+use crate::runner::{POLL_INTERVAL, Progress};
+use crate::{components, conditions, shortages};
+
+/// A single failed write is usually repeated with success.
+const POLLS_FOR_WRITES: u32 = 2;
+/// Longer than two attempts at a repair.
+const POLLS_FOR_REPAIRS: u32 = 6;
+/// The time between tests that pods' symptoms ask for, so that broken pods do not keep the node testing.
+const SYMPTOM_BACKOFF: Backoff = Backoff::from_millis(30_000, 300_000);
+/// After this time without symptoms, that backoff starts again.
+const QUIET_TIME: Duration = Duration::from_mins(10);
+/// Conditions are compared with the Node this often while there are any: it may have been registered anew.
+const REPUBLISH_INTERVAL: Duration = Duration::from_mins(1);
+
+pub async fn run(node: Arc<TestedNode>, progress: Arc<Progress>) {
+    let mut sources = Sources::new();
+    let mut symptoms = Symptoms::new();
+    let mut publisher = Publisher::default();
+    let mut states = progress.state.subscribe();
+    let mut findings = Vec::new();
+    let mut next_poll = Instant::now();
+
+    loop {
+        if Instant::now() >= next_poll {
+            let found = sources.poll(&node, &progress).await;
+            let has_changed = log_changes(&findings, &found);
+            let has_symptoms = symptoms.ask_for_test(node.kubelet.evidence.symptoms(), Instant::now());
+            if has_changed || has_symptoms || sources.postponement.needs_last_chance() {
+                progress.request_test();
+            }
+            findings = found;
+            next_poll = Instant::now() + POLL_INTERVAL;
+        }
+
+        let report = states.borrow_and_update().report.clone();
+        publisher.publish(&node, report, &findings).await;
+
+        tokio::select! {
+            () = tokio::time::sleep_until(next_poll) => {}
+            _ = states.changed() => {}
+        }
+    }
+}
+
+/// Returns whether a kind of finding has come or gone.
+fn log_changes(before: &[Finding], after: &[Finding]) -> bool {
+    let is_in = |all: &[Finding], one: &Finding| {
+        all.iter().any(|other| (other.condition, other.reason) == (one.condition, one.reason))
+    };
+
+    let mut has_changed = false;
+    for finding in after.iter().filter(|finding| !is_in(before, finding)) {
+        tracing::error!(condition = finding.condition, problem = finding.message, "the node has a problem");
+        has_changed = true;
+    }
+    for finding in before.iter().filter(|finding| !is_in(after, finding)) {
+        tracing::info!(
+            condition = finding.condition,
+            reason = finding.reason,
+            "a problem of the node is over"
+        );
+        has_changed = true;
+    }
+    has_changed
+}
+
+struct Sources {
+    directories: DirectoryProber,
+    writes: Debouncer,
+    repairs: Debouncer,
+    postponement: Postponement,
+}
+
+impl Sources {
+    fn new() -> Self {
+        Self {
+            directories: DirectoryProber::default(),
+            writes: Debouncer::new(POLLS_FOR_WRITES),
+            repairs: Debouncer::new(POLLS_FOR_REPAIRS),
+            postponement: Postponement::default(),
+        }
+    }
+
+    async fn poll(&mut self, node: &TestedNode, progress: &Progress) -> Vec<Finding> {
+        let pods = node.kubelet.pod_settings.borrow().clone();
+        let mut failed_writes = components::failed_writes(node);
+        if let Some(pods) = &pods {
+            let witness = Report::path(&node.setup.data_dir);
+            failed_writes.extend(self.directories.poll(&pods.written_dirs, &witness).await);
+        }
+
+        let mut findings = self.writes.lasting(failed_writes);
+        findings.extend(self.repairs.lasting(components::failed_repairs(node)));
+        findings.extend(components::failing_processes(node));
+        if let Some(pods) = &pods {
+            findings.extend(evaluate_real_pods(node, pods).await);
+        }
+
+        let started_pods = node.kubelet.evidence.started_pods();
+        findings.extend(self.postponement.poll(&progress.state.borrow(), started_pods));
+        findings
+    }
+}
+
+async fn evaluate_real_pods(node: &TestedNode, pods: &PodSettings) -> Vec<Finding> {
+    let failures = node.kubelet.evidence.failures();
+    if failures.iter().all(|failure| failure.blame == Blame::Unknown) {
+        return Vec::new();
+    }
+
+    // A runtime that does not respond has more problems than a full CIDR.
+    let is_cidr_full = timeout(POLL_INTERVAL, shortages::is_cidr_full(node, pods)).await;
+    let circumstances = Circumstances {
+        has_other_network: !pods.has_only_own_network(),
+        is_cidr_full: matches!(is_cidr_full, Ok(Ok(true))),
+        has_shortage: shortages::lacks_pids_or_memory(node, pods).await,
+    };
+    real_pods::evaluate(&failures, circumstances)
+}
+
+/// Limits the tests that pods' symptoms ask for.
+struct Symptoms {
+    tested: u64,
+    backoff: Backoff,
+    not_before: Option<Instant>,
+}
+
+impl Symptoms {
+    fn new() -> Self {
+        Self { tested: 0, backoff: SYMPTOM_BACKOFF, not_before: None }
+    }
+
+    /// `count` is the number of symptoms so far.
+    fn ask_for_test(&mut self, count: u64, now: Instant) -> bool {
+        if count == self.tested || self.not_before.is_some_and(|time| now < time) {
+            return false;
+        }
+
+        if self.not_before.is_some_and(|time| now > time + QUIET_TIME) {
+            self.backoff.reset();
+        }
+        self.tested = count;
+        self.not_before = Some(now + self.backoff.next_delay());
+        true
+    }
+}
+
+#[derive(Default)]
+struct Publisher {
+    published: Option<(Option<Report>, Vec<Finding>)>,
+    repeat_at: Option<Instant>,
+    has_warned: bool,
+}
+
+impl Publisher {
+    async fn publish(&mut self, node: &TestedNode, report: Option<Report>, findings: &[Finding]) {
+        let has_problems = !findings.is_empty() || report.as_ref().is_some_and(Report::has_failures);
+        let current = (report, findings.to_vec());
+        let is_due = self.repeat_at.is_some_and(|time| time <= Instant::now());
+        if self.published.as_ref() == Some(&current) && !is_due {
+            return;
+        }
+
+        match conditions::publish(node, current.0.as_ref(), findings).await {
+            Ok(()) => {
+                let repeat_at = has_problems.then(|| Instant::now() + REPUBLISH_INTERVAL);
+                *self = Self { published: Some(current), repeat_at, has_warned: false };
+            }
+            Err(kube::Error::Api(status)) if status.code != 404 && !self.has_warned => {
+                self.has_warned = true;
+                tracing::warn!(
+                    error = status.message,
+                    "the API server refuses the self-test's conditions; retrying"
+                );
+            }
+            // The kubelet reports an API server that is down, or a Node that is missing.
+            Err(error) => tracing::debug!(%error, "failed to publish the self-test's conditions; retrying"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_that_fails_all_the_time_causes_few_tests() {
+        let mut symptoms = Symptoms::new();
+        let start = Instant::now();
+        assert!(!symptoms.ask_for_test(0, start));
+
+        let polls_of_an_hour = 1..=720;
+        let tests = polls_of_an_hour
+            .filter(|poll| symptoms.ask_for_test((*poll).into(), start + POLL_INTERVAL * *poll));
+        assert!((12..=30).contains(&tests.count()));
+    }
+}

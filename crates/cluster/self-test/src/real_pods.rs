@@ -1,0 +1,110 @@
+//! Decides what the pods that keep failing say about the node. Pure.
+
+use kubelet::pod_evidence::{Blame, PodFailure};
+use pod_rules::node_problems::{CONTAINER_PROBLEM, POD_NETWORK_PROBLEM, PODS_CANNOT_START};
+
+use crate::directories;
+use crate::findings::Finding;
+
+const REASON: &str = "PodsKeepFailing";
+
+/// What else can explain that a runtime refuses ordinary sandboxes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Circumstances {
+    /// Its CNI plugins are not Skiff's. A taint could keep their own pods from being scheduled.
+    pub has_other_network: bool,
+    /// Pods have all addresses of the pod CIDR.
+    pub is_cidr_full: bool,
+    /// Pods have used up the PIDs or the memory.
+    pub has_shortage: bool,
+}
+
+pub fn evaluate(failures: &[PodFailure], circumstances: Circumstances) -> Vec<Finding> {
+    if let Some(failure) = failures.iter().find(|failure| failure.blame == Blame::Node) {
+        return vec![finding(PODS_CANNOT_START, failure, directories::REMEDY)];
+    }
+
+    let may_be_network = circumstances.has_other_network || circumstances.is_cidr_full;
+    let mut of_network = Vec::new();
+    let mut of_runtime = Vec::new();
+    for failure in failures {
+        match failure.blame {
+            Blame::RuntimeOrNetwork if may_be_network => of_network.push(failure),
+            Blame::RuntimeOrNetwork | Blame::Runtime => of_runtime.push(failure),
+            Blame::Node | Blame::Unknown => {}
+        }
+    }
+
+    let mut findings = Vec::new();
+    if let Some(first) = of_runtime.first() {
+        // A runtime's error has no type. So in case a spec can cause it after all, one namespace taints no node.
+        let is_certain = spans_namespaces(&of_runtime) && !circumstances.has_shortage;
+        let condition = if is_certain { PODS_CANNOT_START } else { CONTAINER_PROBLEM };
+        findings.push(finding(condition, first, "Read the container runtime's log on the node."));
+    }
+
+    if let Some(first) = of_network.first() {
+        if circumstances.is_cidr_full {
+            let remedy = "The node's pod CIDR has no free address. Lower the kubelet's maxPods to its size.";
+            findings.push(finding(POD_NETWORK_PROBLEM, first, remedy));
+        } else if spans_namespaces(&of_network) {
+            // Other plugins have settings for each namespace, such as address pools.
+            findings.push(finding(
+                POD_NETWORK_PROBLEM,
+                first,
+                "Check the pod network's own pod on this node.",
+            ));
+        }
+    }
+    findings
+}
+
+fn spans_namespaces(failures: &[&PodFailure]) -> bool {
+    failures.iter().any(|failure| failure.namespace != failures[0].namespace)
+}
+
+fn finding(condition: &'static str, example: &PodFailure, remedy: &str) -> Finding {
+    let message = format!("pods keep failing to start, such as {}: {}", example.pod, example.error);
+    Finding::new(condition, REASON, &message, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn conditions(failures: &[(&str, Blame)], circumstances: Circumstances) -> Vec<&'static str> {
+        let failure = |&(namespace, blame): &(&str, Blame)| PodFailure {
+            namespace: namespace.to_owned(),
+            pod: format!("{namespace}/web"),
+            blame,
+            error: "refused".to_owned(),
+        };
+        let failures: Vec<_> = failures.iter().map(failure).collect();
+        evaluate(&failures, circumstances).iter().map(|finding| finding.condition).collect()
+    }
+
+    #[test]
+    fn only_the_nodes_own_faults_taint_it() {
+        let usual = Circumstances::default();
+        assert_eq!(conditions(&[("a", Blame::Node)], usual), [PODS_CANNOT_START]);
+        assert!(conditions(&[("a", Blame::Unknown), ("b", Blame::Unknown)], usual).is_empty());
+
+        let one_team = [("a", Blame::RuntimeOrNetwork), ("a", Blame::Runtime), ("b", Blame::Unknown)];
+        assert_eq!(conditions(&one_team, usual), [CONTAINER_PROBLEM]);
+
+        let two_teams = [("a", Blame::RuntimeOrNetwork), ("b", Blame::RuntimeOrNetwork)];
+        assert_eq!(conditions(&two_teams, usual), [PODS_CANNOT_START]);
+        assert_eq!(
+            conditions(&two_teams, Circumstances { has_shortage: true, ..usual }),
+            [CONTAINER_PROBLEM]
+        );
+        assert_eq!(
+            conditions(&two_teams, Circumstances { is_cidr_full: true, ..usual }),
+            [POD_NETWORK_PROBLEM]
+        );
+
+        let other_network = Circumstances { has_other_network: true, ..usual };
+        assert_eq!(conditions(&two_teams, other_network), [POD_NETWORK_PROBLEM]);
+        assert!(conditions(&two_teams[..1], other_network).is_empty());
+    }
+}

@@ -16,7 +16,7 @@ use cloud::aws::session::{Session, dns_suffix};
 use cloud::aws::sign::{Credentials, Scope, sign};
 use cloud::aws::{AwsConfig, checksum, profile, xml};
 use cloud::environment::Environment;
-use http::{Method, Request, Response, Uri, header};
+use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_client::retry::{Failure, Retries};
 use http_client::{Client, ClientOptions, Proxies};
 use offload::fs::File;
@@ -201,7 +201,11 @@ impl Bucket {
         match self.send(Method::GET, name, &[], &format!("bytes=0-{}", MAGIC.len() - 1), Bytes::new()) {
             Ok(response) => Ok(response.body().starts_with(MAGIC)),
             // With credentials that may delete but not read, retention has only the name to go by.
-            Err(error) if error.root_cause().to_string().starts_with("403 ") => Ok(true),
+            Err(error)
+                if matches!(error.downcast_ref(), Some(Refusal { status: StatusCode::FORBIDDEN, .. })) =>
+            {
+                Ok(true)
+            }
             Err(error) => Err(error),
         }
     }
@@ -245,10 +249,7 @@ impl Bucket {
                 Ok(response) if response.status().is_success() => return Ok(response),
                 Ok(response) => {
                     let status = response.status();
-                    let error = match error_message(&response) {
-                        Some(message) => anyhow!("{status}: {message}"),
-                        None => anyhow!("{status}"),
-                    };
+                    let error = anyhow::Error::new(Refusal { status, message: error_message(&response) });
                     (error, Failure::of_response(status, response.headers()))
                 }
                 Err(error) => (error.into(), Some(Failure::Transient)),
@@ -330,6 +331,14 @@ fn header_text(response: &Response<Bytes>, name: header::HeaderName) -> &str {
 /// The size of the whole object, from `Content-Range: bytes FIRST-LAST/SIZE`.
 fn total_size(response: &Response<Bytes>) -> Option<u64> {
     header_text(response, header::CONTENT_RANGE).rsplit('/').next()?.parse().ok()
+}
+
+/// A response that is not a success.
+#[derive(Debug, thiserror::Error)]
+#[error("{status}{}", message.as_ref().map(|message| format!(": {message}")).unwrap_or_default())]
+struct Refusal {
+    status: StatusCode,
+    message: Option<String>,
 }
 
 /// The code and message of an error document.

@@ -21,8 +21,8 @@ pub struct Configuration {
     /// Empty if the cluster shows no server.
     pub node: String,
     pub settings: Settings,
-    /// A message for each flag that Skiff refuses or ignores.
-    pub unsupported: Vec<String>,
+    /// Each flag that Skiff refuses or ignores, with the reason.
+    pub unsupported: Vec<(String, String)>,
     /// The keys whose secret values the user must copy.
     pub secrets: Vec<String>,
 }
@@ -74,7 +74,7 @@ impl Configuration {
 
         match translate(role, name, value) {
             Translation::Implied => {}
-            Translation::Unsupported(message) => self.unsupported.push(message),
+            Translation::Unsupported { name, reason } => self.unsupported.push((name, reason)),
             Translation::Key { name, .. } if value == REDACTED || SECRET.contains(&name.as_str()) => {
                 self.secrets.push(name)
             }

@@ -14,7 +14,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LISTING_BYTES: usize = 4 << 20;
 /// The pods' bridge.
 const BRIDGE: &str = "skiff-pods";
-pub const NO_RULE_FOR_PODS: &str = "has no rule for the pods";
 
 /// What manages a set of rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,7 +52,14 @@ struct Firewall {
     rules: String,
 }
 
-pub async fn check(setup: &Setup) -> Vec<Finding> {
+/// The traffic that a check is about.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Traffic {
+    Pods,
+    PodsAndNodes,
+}
+
+pub async fn check(setup: &Setup, traffic: Traffic) -> Vec<Finding> {
     if !host::access::administers_network() {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
@@ -68,7 +74,7 @@ pub async fn check(setup: &Setup) -> Vec<Finding> {
         }
     }
 
-    findings.extend(firewalls.iter().flat_map(|firewall| find_blocked_traffic(firewall, setup)));
+    findings.extend(firewalls.iter().flat_map(|firewall| find_blocked_traffic(firewall, setup, traffic)));
     or_passed(findings, "no firewall is known to drop Skiff's traffic")
 }
 
@@ -144,11 +150,13 @@ fn is_dropping_chain(chain: &Value) -> bool {
     chain["policy"] == "drop" || table == "firewalld"
 }
 
-fn find_blocked_traffic(firewall: &Firewall, setup: &Setup) -> Vec<Finding> {
+fn find_blocked_traffic(firewall: &Firewall, setup: &Setup, traffic: Traffic) -> Vec<Finding> {
     let words: Vec<&str> = firewall.rules.split([' ', '\n', '\t', ',', '"']).collect();
 
     let mut findings = Vec::new();
-    findings.extend(find_closed_ports(firewall, &words, setup));
+    if traffic == Traffic::PodsAndNodes {
+        findings.extend(find_closed_ports(firewall, &words, setup));
+    }
     findings.extend(find_blocked_pods(firewall, &words, setup));
     findings
 }
@@ -186,7 +194,7 @@ fn find_blocked_pods(firewall: &Firewall, rule_words: &[&str], setup: &Setup) ->
     let name = firewall.manager.name();
     let target = if firewall.drops_input { "DNS and the API server" } else { "other pods and networks" };
     Some(Finding::warning(
-        format!("{name} {NO_RULE_FOR_PODS} ({cidr}), so they may not reach {target}"),
+        format!("{name} has no rule for the pods ({cidr}), so they may not reach {target}"),
         format!("Admit them: {remedy}"),
     ))
 }
@@ -240,7 +248,10 @@ mod tests {
         };
         let setup =
             Setup { api_server: Some(([0, 0, 0, 0], 6443).into()), node: Some(node), ..Setup::default() };
-        find_blocked_traffic(firewall, &setup).iter().map(ToString::to_string).collect()
+        find_blocked_traffic(firewall, &setup, Traffic::PodsAndNodes)
+            .iter()
+            .map(ToString::to_string)
+            .collect()
     }
 
     #[test]

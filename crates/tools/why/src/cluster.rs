@@ -21,6 +21,8 @@ const NODE_EVENTS: &str = "/api/v1/namespaces/default/events?fieldSelector=invol
 const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// The start of the line of the store's health check, whatever the store is.
 const STORE_CHECK: &str = "etcd ";
+/// The start of the line of the check that fails if the embedded store cannot write to its disk.
+const STORE_DISK_CHECK: &str = "storage-disk ";
 /// Certificates and tokens are valid from five minutes before they are issued.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
 
@@ -30,7 +32,12 @@ struct LastingProblem {
     fix: &'static str,
 }
 
-const LASTING_PROBLEMS: [LastingProblem; 3] = [
+const LASTING_PROBLEMS: [LastingProblem; 4] = [
+    LastingProblem {
+        problem: problem::POD_PIDS_EXHAUSTED,
+        what: "its pods cannot start processes or threads",
+        fix: "Delete the pod that leaks them. To cap each pod, set podPidsLimit in the kubelet's configuration.",
+    },
     LastingProblem {
         problem: problem::SNAPSHOT_FAILED,
         what: "its server cannot take scheduled snapshots",
@@ -108,17 +115,24 @@ fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation
 
 /// The failures and warnings in the text of `/healthz?verbose`.
 fn failed_checks(report: &str) -> Vec<Cause> {
-    report.lines().filter_map(failed_check).collect()
+    let failures =
+        report.lines().filter_map(|line| line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: ")));
+    // The store's own check has the cause, so that of its disk only selects the remedy.
+    let (disk, others): (Vec<_>, Vec<_>) =
+        failures.partition(|failure| failure.starts_with(STORE_DISK_CHECK));
+    others.into_iter().map(|failure| failed_check(failure, !disk.is_empty())).collect()
 }
 
-fn failed_check(line: &str) -> Option<Cause> {
-    let failure = line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: "))?;
+fn failed_check(failure: &str, has_disk_failed: bool) -> Cause {
     let cause = Cause::new(match failure.strip_prefix(STORE_CHECK) {
         Some(outcome) => text!("{}{}", Text::from(STORE_CHECK), Quoted::new(outcome)),
         None => Quoted::new(failure).into(),
     });
 
-    let fix = if failure.starts_with(STORE_CHECK) {
+    let fix = if failure.starts_with(STORE_CHECK) && has_disk_failed {
+        "Nothing can be changed until the server's disk takes writes again; the server's log and `dmesg` have the cause. \
+         Repair the file system or mount it read-write, then restart the server."
+    } else if failure.starts_with(STORE_CHECK) {
         "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
          of its members. With --cluster-init, `skiff etcd list` shows those that are down. Start them; if they are lost \
          for good, run `skiff snapshot save` and `skiff etcd reset`, which may lose the newest writes."
@@ -129,7 +143,7 @@ fn failed_check(line: &str) -> Option<Cause> {
     } else {
         "Read the server's log."
     };
-    Some(cause.fix(fix))
+    cause.fix(fix)
 }
 
 fn timestamp(value: &Value) -> Option<Timestamp> {
@@ -207,6 +221,13 @@ mod tests {
         assert!(
             matches!(fixes[..], [etcd, space] if etcd.contains("quorum") && space.contains("--store-quota"))
         );
+    }
+
+    #[test]
+    fn a_failed_disk_is_not_taken_for_a_lost_quorum() {
+        let causes = failed_checks("[-]etcd failed: read-only\n[-]storage-disk failed: no writes\n");
+        let [Cause { fix: Some(fix), .. }] = &causes[..] else { panic!("expected one cause with a remedy") };
+        assert!(fix.as_str().contains("file system") && !fix.as_str().contains("quorum"));
     }
 
     #[test]

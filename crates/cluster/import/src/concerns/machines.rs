@@ -23,7 +23,10 @@ pub fn lost_encryption(first_server: &Configuration, machine: &Machine) -> Vec<C
             "Add it. The server does not start until you name a backend.",
         ));
     }
-    let has_vpn = first_server.unsupported.iter().any(|message| message.starts_with("--vpn-auth"));
+    let has_vpn = first_server
+        .unsupported
+        .iter()
+        .any(|(flag, _)| matches!(flag.as_str(), "vpn-auth" | "vpn-auth-file"));
     if has_vpn
         && !machine.skiff_settings.contains_key("flannel-iface")
         && !mentions(&machine.skiff_settings, "flannel-backend", WIREGUARD)
@@ -82,17 +85,16 @@ pub fn check_settings(configurations: &[Configuration], machine: &Machine) -> Ve
         ));
     }
 
-    let mut nodes_by_message = BTreeMap::<String, Vec<String>>::new();
+    let mut nodes_by_flag = BTreeMap::<&(String, String), Vec<String>>::new();
     for configuration in configurations {
-        for message in &configuration.unsupported {
-            nodes_by_message.entry(message.clone()).or_default().push(configuration.node.clone());
+        for flag in &configuration.unsupported {
+            nodes_by_flag.entry(flag).or_default().push(configuration.node.clone());
         }
     }
-    for (message, nodes) in nodes_by_message {
-        let (flag, reason) = message.split_once(": ").unwrap_or_default();
+    for ((flag, reason), nodes) in nodes_by_flag {
         concerns.extend(Concern::about(
             &nodes,
-            &format!("k3s's flag {flag} is left out on"),
+            &format!("k3s's flag --{flag} is left out on"),
             &format!("In Skiff: {reason}."),
         ));
     }

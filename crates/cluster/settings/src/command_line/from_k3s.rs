@@ -18,8 +18,13 @@ pub enum Translation {
     },
     /// Skiff behaves so anyway.
     Implied,
-    /// It is refused or has no effect. The message starts with the flag.
-    Unsupported(String),
+    /// It is refused or has no effect.
+    Unsupported {
+        /// The flag's long name.
+        name: String,
+        /// Why, in words for the user.
+        reason: String,
+    },
 }
 
 /// `role` is the command `server` or `agent`. A switch has the value `true` or `false`.
@@ -29,7 +34,7 @@ pub fn translate(role: &Command, name: &str, value: &str) -> Translation {
 
     let value = SettingValue { text: value.to_owned(), line: 0, boolean: k3s::parse_switch(value) };
     if let Err(error) = file_flags::validate(&mut role.clone().no_binary_name(true), flag, name, &value) {
-        return Translation::Unsupported(format!("--{name}: {error}"));
+        return Translation::Unsupported { name: name.to_owned(), reason: error.to_string() };
     }
 
     let is_list = matches!(flag.get_action(), ArgAction::Append) || flag.get_value_delimiter().is_some();
@@ -38,14 +43,17 @@ pub fn translate(role: &Command, name: &str, value: &str) -> Translation {
 
 fn translate_foreign(name: &str, value: &str) -> Translation {
     let Some(flag) = k3s::find(name) else {
-        return Translation::Unsupported(format!("--{name}: Skiff has no such flag"));
+        return Translation::Unsupported {
+            name: name.to_owned(),
+            reason: "Skiff has no such flag".to_owned(),
+        };
     };
     let mut settings = K3sSettings::default();
     settings.add_typed(flag, value.to_owned());
 
     let mut evaluation = settings.evaluate();
     match evaluation.problems.pop().or(evaluation.warnings.pop()) {
-        Some(message) => Translation::Unsupported(message),
+        Some(remark) => Translation::Unsupported { name: name.to_owned(), reason: remark.reason },
         None if evaluation.flags.is_empty() => Translation::Implied,
         None => Translation::Key { name: name.to_owned(), is_list: name.ends_with("-arg") },
     }

@@ -86,8 +86,20 @@ pub(super) struct K3sSettings(BTreeMap<&'static str, GivenFlag>);
 pub(super) struct Evaluation {
     /// Skiff's flags with their values.
     pub flags: Vec<(String, String)>,
-    pub warnings: Vec<String>,
-    pub problems: Vec<String>,
+    pub warnings: Vec<Remark>,
+    pub problems: Vec<Remark>,
+}
+
+/// What is wrong with one flag.
+pub(super) struct Remark {
+    location: String,
+    pub reason: String,
+}
+
+impl std::fmt::Display for Remark {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(out, "{}: {}", self.location, self.reason)
+    }
 }
 
 impl K3sSettings {
@@ -134,7 +146,7 @@ impl K3sSettings {
                 {
                     values = vec![switch.to_string()];
                 } else {
-                    evaluation.problems.push(format!("{location}: must be true or false"));
+                    evaluation.problems.push(Remark { location, reason: "must be true or false".to_owned() });
                     continue;
                 }
             }
@@ -146,12 +158,12 @@ impl K3sSettings {
 
             match flag.class {
                 Class::Already => {}
-                Class::Warned => {
-                    evaluation.warnings.push(format!("{location}: has no effect: {}", flag.text))
-                }
-                Class::Refused => {
-                    evaluation.problems.push(format!("{location}: not supported: {}", flag.text))
-                }
+                Class::Warned => evaluation
+                    .warnings
+                    .push(Remark { location, reason: format!("has no effect: {}", flag.text) }),
+                Class::Refused => evaluation
+                    .problems
+                    .push(Remark { location, reason: format!("not supported: {}", flag.text) }),
                 Class::Honoured => {
                     let (name, template) = flag.text.split_once('=').expect("the row has NAME=VALUE");
                     for value in &values {

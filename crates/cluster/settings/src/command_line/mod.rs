@@ -257,8 +257,8 @@ impl CommandLine {
         origin: &Origin,
     ) {
         let evaluation = settings.evaluate();
-        self.warnings.extend(evaluation.warnings);
-        self.problems.extend(evaluation.problems);
+        self.warnings.extend(evaluation.warnings.iter().map(ToString::to_string));
+        self.problems.extend(evaluation.problems.iter().map(ToString::to_string));
 
         for (name, value) in evaluation.flags {
             let Some(flag) = file_flags::find_flag(command, &name) else {

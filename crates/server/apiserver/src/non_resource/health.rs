@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::{Response, StatusCode};
 use instrumentation::Component;
-use store::Space;
+use store::{Space, StoreError};
 
 use crate::call::Call;
 use crate::lifecycle::Lifecycle;
@@ -64,11 +64,12 @@ impl Check {
 }
 
 /// Why the store is unhealthy, if it is.
-async fn store_failure(health: &HealthChecks) -> Option<String> {
-    if !health.backend.is_writable() {
-        return Some("the store does not accept writes".to_owned());
+async fn store_failure(health: &HealthChecks) -> Option<StoreError> {
+    let failure = health.backend.store.check().await.err();
+    if failure.is_none() && !health.backend.is_writable() {
+        return Some(StoreError::Stopped("it does not accept writes".to_owned()));
     }
-    health.backend.store.check().await.err().map(|error| error.to_string())
+    failure
 }
 
 /// Why lists and watches are stale, if the watch cache does not catch up with the store.
@@ -83,7 +84,8 @@ async fn cache_lag(health: &HealthChecks) -> Option<String> {
 async fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
     // Restarting this server does not help while it is starting, or while the store is down.
     let is_liveness = endpoint == "livez";
-    let store = if is_liveness { None } else { store_failure(health).await };
+    let store_error = if is_liveness { None } else { store_failure(health).await };
+    let store = store_error.as_ref().map(StoreError::to_string);
     let is_bootstrapped = health.lifecycle.is_ready() || is_liveness;
     let mut checks = vec![
         Check::passed("ping"),
@@ -105,6 +107,10 @@ async fn run_checks(health: &HealthChecks, endpoint: &str) -> Vec<Check> {
     if endpoint == "healthz" {
         let failure = if let Space::Exhausted(why) = health.backend.store.space() { Some(why) } else { None };
         checks.push(Check { name: "storage-space", failure });
+
+        // Upstream's name for the store's check is `etcd`. This one tells a failed disk from a lost quorum.
+        let has_disk_failed = matches!(store_error, Some(StoreError::Stopped(_) | StoreError::Disk(_)));
+        checks.push(Check::passed_if("storage-disk", !has_disk_failed, "the embedded store cannot write"));
     }
     if endpoint == "readyz" {
         let lag = if store.is_none() { cache_lag(health).await } else { None };

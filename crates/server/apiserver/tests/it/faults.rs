@@ -35,6 +35,7 @@ async fn a_full_disk_refuses_writes_and_nothing_else() {
     fixture.must("GET", MAPS, None).await;
     assert_eq!(fixture.send("GET", &format!("{MAPS}/big{number}"), None).await.0, 404);
     assert_eq!(fixture.send("GET", "/livez", None).await.0, 200);
+    assert_eq!(fixture.send("GET", "/healthz/storage-disk", None).await.0, 200);
     // Writes resume once there is space.
     fixture.disk.set_capacity(None);
     fixture.must("POST", MAPS, Some(&json!({"metadata": {"name": "after"}}))).await;
@@ -53,6 +54,7 @@ async fn a_failed_sync_stops_writes_and_fails_readiness() {
     let (code, text) = fixture.send("GET", "/readyz", None).await;
     assert_eq!(code, 500);
     assert!(text.as_str().is_some_and(|text| text.contains("[-]etcd failed")), "{text}");
+    assert_eq!(fixture.send("GET", "/healthz/storage-disk", None).await.0, 500);
     assert_eq!(fixture.send("GET", "/livez", None).await.0, 200);
 }
 

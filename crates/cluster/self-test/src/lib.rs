@@ -5,13 +5,14 @@
 //! `preflight` then looks for its cause.
 //!
 //! `monitor` adds the `findings` that need no test, from `real_pods`, `directories`, `components` and `postponement`. It publishes
-//! both as `conditions`, and asks for a test when something has changed.
+//! both as `conditions`, and asks for a test after pods' symptoms and `host_changes`.
 
 mod components;
 mod conditions;
 mod containers;
 mod directories;
 mod findings;
+mod host_changes;
 mod monitor;
 mod node;
 mod peers;

@@ -10,6 +10,7 @@ use transport::retry::Backoff;
 
 use crate::directories::DirectoryProber;
 use crate::findings::{Debouncer, Finding};
+use crate::host_changes::HostChanges;
 use crate::node::TestedNode;
 use crate::postponement::Postponement;
 use crate::real_pods::{self, Circumstances};
@@ -21,7 +22,7 @@ use crate::{components, conditions, shortages};
 const POLLS_FOR_WRITES: u32 = 2;
 /// Longer than two attempts at a repair.
 const POLLS_FOR_REPAIRS: u32 = 6;
-/// The time between tests that pods' symptoms ask for, so that broken pods do not keep the node testing.
+/// The time between tests that symptoms ask for, so that broken pods or a busy firewall do not keep the node testing.
 const SYMPTOM_BACKOFF: Backoff = Backoff::from_millis(30_000, 300_000);
 /// After this time without symptoms, that backoff starts again.
 const QUIET_TIME: Duration = Duration::from_mins(10);
@@ -29,7 +30,7 @@ const QUIET_TIME: Duration = Duration::from_mins(10);
 const REPUBLISH_INTERVAL: Duration = Duration::from_mins(1);
 
 pub async fn run(node: Arc<TestedNode>, progress: Arc<Progress>) {
-    let mut sources = Sources::new();
+    let mut sources = Sources::new(&node);
     let mut symptoms = Symptoms::new();
     let mut publisher = Publisher::default();
     let mut states = progress.state.subscribe();
@@ -40,7 +41,8 @@ pub async fn run(node: Arc<TestedNode>, progress: Arc<Progress>) {
         if Instant::now() >= next_poll {
             let found = sources.poll(&node, &progress).await;
             let has_changed = log_changes(&findings, &found);
-            let has_symptoms = symptoms.ask_for_test(node.kubelet.evidence.symptoms(), Instant::now());
+            let has_symptoms =
+                symptoms.ask_for_test(sources.count_symptoms(&node, &progress), Instant::now());
             if has_changed || has_symptoms || sources.postponement.needs_last_chance() {
                 progress.request_test();
             }
@@ -85,16 +87,43 @@ struct Sources {
     writes: Debouncer,
     repairs: Debouncer,
     postponement: Postponement,
+    /// `None` if no test would try the pod network.
+    host_changes: Option<HostChanges>,
+    host_change_count: u64,
+    had_report: bool,
 }
 
 impl Sources {
-    fn new() -> Self {
+    fn new(node: &TestedNode) -> Self {
+        let mut host_changes = None;
+        if node.is_enabled && node.pod_mtu.is_some() {
+            match HostChanges::start(node) {
+                Ok(changes) => host_changes = Some(changes),
+                Err(error) => {
+                    tracing::warn!(%error, "changes of the host's firewall will not repeat the self-test")
+                }
+            }
+        }
+
         Self {
+            host_changes,
+            host_change_count: 0,
+            had_report: false,
             directories: DirectoryProber::default(),
             writes: Debouncer::new(POLLS_FOR_WRITES),
             repairs: Debouncer::new(POLLS_FOR_REPAIRS),
             postponement: Postponement::default(),
         }
+    }
+
+    fn count_symptoms(&mut self, node: &TestedNode, progress: &Progress) -> u64 {
+        // At its start, the agent itself adds rules to the firewall. They may be read only after the first test has ended.
+        let has_changed = self.host_changes.as_mut().is_some_and(HostChanges::take);
+        if has_changed && self.had_report {
+            self.host_change_count += 1;
+        }
+        self.had_report = progress.state.borrow().report.is_some();
+        self.host_change_count + node.kubelet.evidence.symptoms()
     }
 
     async fn poll(&mut self, node: &TestedNode, progress: &Progress) -> Vec<Finding> {
@@ -134,7 +163,7 @@ async fn evaluate_real_pods(node: &TestedNode, pods: &PodSettings) -> Vec<Findin
     real_pods::evaluate(&failures, circumstances)
 }
 
-/// Limits the tests that pods' symptoms ask for.
+/// Limits the tests that symptoms ask for.
 struct Symptoms {
     tested: u64,
     backoff: Backoff,

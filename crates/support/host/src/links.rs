@@ -301,6 +301,8 @@ pub struct Monitor(Watch);
 /// Multicast groups: links, and addresses and routes of both IP families.
 const CONFIGURATION_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 const NEIGHBOUR_GROUP: u32 = 0x4;
+/// Routing rules of both IP families.
+const RULE_GROUPS: u32 = 0x80 | 0x4_0000;
 
 impl Monitor {
     /// Starts monitoring this thread's network namespace.
@@ -311,6 +313,11 @@ impl Monitor {
     /// Like [`Self::start`], but ignores neighbours and FDB entries, which ordinary traffic changes.
     pub fn without_neighbours() -> Result<Self, LinkError> {
         Self::subscribe(CONFIGURATION_GROUPS)
+    }
+
+    /// Monitors only the rules that select routing tables (`ip rule`).
+    pub fn of_routing_rules() -> Result<Self, LinkError> {
+        Self::subscribe(RULE_GROUPS)
     }
 
     fn subscribe(groups: u32) -> Result<Self, LinkError> {

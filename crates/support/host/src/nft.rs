@@ -220,6 +220,16 @@ impl Nft for NftProgram {
 
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError> {
         let tables: BTreeSet<String> = tables.iter().map(|table| (*table).to_owned()).collect_btree();
+        self.monitor_where(Box::new(move |table| tables.contains(table)))
+    }
+}
+
+/// Selects tables by their names.
+pub type TableSelector = Box<dyn Fn(&str) -> bool + Send + Sync>;
+
+impl NftProgram {
+    /// Like [`Nft::monitor`], for the selected tables.
+    pub fn monitor_where(&self, tables: TableSelector) -> Result<mpsc::Receiver<()>, NftError> {
         let mut monitor = Monitor::open().map_err(NftError::Connection)?;
         let filter =
             ChangeFilter { tables, own_port: self.connection()?.port(), own_pids: self.own_pids.clone() };
@@ -239,16 +249,14 @@ impl Nft for NftProgram {
 
 /// Selects the changes that other processes make to the monitored tables.
 struct ChangeFilter {
-    tables: BTreeSet<String>,
+    tables: TableSelector,
     own_port: u32,
     own_pids: Arc<Mutex<VecDeque<u32>>>,
 }
 
 impl ChangeFilter {
     fn matches(&self, event: &TableEvent) -> bool {
-        self.tables.contains(&event.table)
-            && event.by != self.own_port
-            && !self.own_pids.lock().contains(&event.by)
+        (self.tables)(&event.table) && event.by != self.own_port && !self.own_pids.lock().contains(&event.by)
     }
 }
 

@@ -25,6 +25,15 @@ use crate::{peers, sandboxes, shortages};
 /// How long the node's components may take to get ready for the test.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Why the API server's Service cannot be tried, which is no fault of the node's.
+#[derive(Debug, thiserror::Error)]
+enum ApiServiceError {
+    #[error("the Service kubernetes is missing")]
+    Missing,
+    #[error("the API server has published no address")]
+    NoEndpoint,
+}
+
 /// The network of a sandbox.
 struct TestPod {
     network: Network,
@@ -60,7 +69,7 @@ pub async fn check(node: &TestedNode, pods: &PodSettings, limit: Duration) -> Ve
 async fn find_obstacle(node: &TestedNode, error: &anyhow::Error) -> Obstacle {
     let api = Api::<Node>::all(node.context.client.clone());
     let request = node.context.shutdown.run_until_cancelled(api.get(&node.settings.name));
-    if error.is::<kube::Error>() || !matches!(request.await, Some(Ok(_))) {
+    if error.is::<kube::Error>() || error.is::<ApiServiceError>() || !matches!(request.await, Some(Ok(_))) {
         Obstacle::ApiServer
     } else {
         Obstacle::Node
@@ -195,11 +204,10 @@ async fn api_server_target(node: &TestedNode) -> Result<Target> {
 
     let slices = Api::<EndpointSlice>::namespaced(client.clone(), "default").list(&named).await?.items;
     let has_endpoint = slices.iter().any(|slice| slice.endpoints.iter().flatten().next().is_some());
-    ensure!(has_endpoint, "the API server has published no address");
+    ensure!(has_endpoint, ApiServiceError::NoEndpoint);
 
     let services = Api::<Service>::namespaced(client.clone(), "default").list(&named).await?.items;
-    let address =
-        services.first().and_then(cluster_address_of).context("the Service kubernetes is missing")?;
+    let address = services.first().and_then(cluster_address_of).ok_or(ApiServiceError::Missing)?;
     Ok(Target {
         name: format!("the API server through its Service at {address}"),
         probe: Probe::Connect(address),

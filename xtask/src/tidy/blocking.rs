@@ -16,6 +16,8 @@ const EXEMPT: &[&str] = &[
     // These read only /proc.
     "support/instrumentation/src/process.rs",
     "support/transport/src/reservation.rs",
+    // Sets an offset, which reaches no disk.
+    "support/host/src/heartbeat.rs",
     // Walks over trees, which are offloaded as a whole.
     "runtime/image-store/src/unpack",
     "support/host/src/disk_usage.rs",

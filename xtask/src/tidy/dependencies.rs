@@ -103,6 +103,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("history", &["api-machinery", "apiserver", "store"]),
     ("host", &[]),
+    ("supervisor", &["host"]),
     ("grpc", &[]),
     ("cri", &["grpc", "traces"]),
     ("image-store", &["api-machinery", "cri", "grpc", "host", "http-client"]),
@@ -124,13 +125,24 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "kubelet",
-        &["api-machinery", "api-client", "cri", "grpc", "host", "image-store", "pki", "pod-rules", "traces"],
+        &[
+            "api-machinery",
+            "api-client",
+            "cri",
+            "grpc",
+            "host",
+            "image-store",
+            "pki",
+            "pod-rules",
+            "supervisor",
+            "traces",
+        ],
     ),
     ("kube-proxy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("pod-network", &["api-client", "host"]),
     ("network-policy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("addons", &["api-machinery", "api-client", "host", "pod-rules"]),
-    ("dns", &["api-machinery", "api-client", "host", "pod-rules"]),
+    ("dns", &["api-machinery", "api-client", "host", "pod-rules", "supervisor"]),
     (
         "simulation",
         &[
@@ -177,7 +189,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("data-dir", &["api-machinery", "host", "pki"]),
-    ("datastore", &["apiserver", "api-client", "data-dir", "encryption", "pki", "store"]),
+    ("datastore", &["apiserver", "api-client", "data-dir", "encryption", "host", "pki", "store"]),
     (
         "installer",
         &[
@@ -199,7 +211,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "settings",
         ],
     ),
-    ("join", &["api-machinery", "api-client", "controllers", "data-dir", "pki", "pod-rules"]),
+    ("join", &["api-machinery", "api-client", "controllers", "data-dir", "host", "pki", "pod-rules"]),
     (
         "local-cluster",
         &[
@@ -228,6 +240,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "join",
             "pki",
             "store",
+            "supervisor",
         ],
     ),
     ("preflight", &["api-machinery", "host"]),

@@ -18,6 +18,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::spawn::spawn;
+use crate::unprivileged::User;
 
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";
@@ -78,6 +79,8 @@ pub struct Command {
     pub limit: Duration,
     /// Output beyond this many bytes per stream is discarded.
     pub output_limit: usize,
+    /// It runs as this user instead of this process's.
+    pub user: Option<User>,
 }
 
 impl Command {
@@ -93,6 +96,7 @@ impl Command {
             is_interactive: false,
             limit: Duration::from_secs(30),
             output_limit: 1 << 20,
+            user: None,
         }
     }
 
@@ -194,6 +198,7 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         .stdout(Stdio::piped())
         .stderr(if command.is_interactive { Stdio::inherit() } else { Stdio::piped() })
         .kill_on_drop(true);
+    let _descriptors = command.user.as_ref().map(|user| user.apply(&mut process)).transpose()?;
     let mut child = spawn(&mut process)?;
 
     let (written, stdout, stderr, status) = tokio::join!(
@@ -248,6 +253,7 @@ pub(crate) fn child_command(program: &Path) -> tokio::process::Command {
 #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
 pub fn exec(program: &Path, args: &[OsString], env: &[(&str, OsString)]) -> ProcessError {
     use std::os::unix::process::CommandExt;
+    offload::log_queue::flush();
     let mut command = std::process::Command::new(program);
     let source = command.args(args).env_remove(JOIN_TOKEN_VARIABLE).envs(env.iter().cloned()).exec();
     ProcessError::Io { program: program.display().to_string(), source }
@@ -272,12 +278,15 @@ pub struct Daemon {
     env: BTreeMap<OsString, OsString>,
     log: PathBuf,
     stdin: Option<Arc<File>>,
+    /// Another user, and the path by which that reaches the program.
+    user: Option<(User, PathBuf)>,
 }
 
 impl Daemon {
     /// A daemon without arguments that writes to `log`.
     pub fn new(program: impl Into<PathBuf>, log: impl Into<PathBuf>) -> Self {
-        Self { program: program.into(), args: Vec::new(), env: BTreeMap::new(), log: log.into(), stdin: None }
+        let (program, log) = (program.into(), log.into());
+        Self { program, args: Vec::new(), env: BTreeMap::new(), log, stdin: None, user: None }
     }
 
     /// Adds arguments.
@@ -301,16 +310,25 @@ impl Daemon {
         self
     }
 
+    /// Runs it as another user, who reaches the program by `path`. Its arguments still begin with the usual path.
+    #[must_use]
+    pub fn user(mut self, user: User, path: PathBuf) -> Self {
+        self.user = Some((user, path));
+        self
+    }
+
     /// Opens the log and starts the daemon. It may have exited by the time this returns, as at any later time.
     pub fn spawn(&self) -> Result<Identity, ProcessError> {
-        let fail = |source| ProcessError::Io { program: self.program.display().to_string(), source };
-        let log = File::options().create(true).append(true).mode(0o600).open(&self.log).map_err(fail)?;
-        self.start(&log).map_err(fail)
+        let fail = |path: &Path, source| ProcessError::Io { program: path.display().to_string(), source };
+        let log = File::options().create(true).append(true).mode(0o600).open(&self.log);
+        let log = log.map_err(|error| fail(&self.log, error))?;
+        self.start(&log).map_err(|error| fail(&self.program, error))
     }
 
     #[expect(unsafe_code, reason = "std offers no session leader")]
     fn start(&self, log: &File) -> io::Result<Identity> {
-        let mut command = child_command(self.program.as_ref());
+        let mut command = child_command(self.user.as_ref().map_or(&self.program, |(_, path)| path));
+        let _descriptors = self.user.as_ref().map(|(user, _)| user.apply(&mut command)).transpose()?;
         let stdin = match &self.stdin {
             Some(file) => Stdio::from(file.try_clone()?.into_std()),
             None => Stdio::null(),
@@ -318,7 +336,7 @@ impl Daemon {
         for name in session_variables() {
             command.env_remove(name);
         }
-        command.args(&self.args).envs(&self.env).stdin(stdin);
+        command.arg0(&self.program).args(&self.args).envs(&self.env).stdin(stdin);
         command.stdout(log.try_clone()?.into_std()).stderr(log.try_clone()?.into_std()).current_dir("/");
         // SAFETY: setsid is async-signal-safe and accesses no memory of this process.
         unsafe { command.pre_exec(|| rustix::process::setsid().map(|_| ()).map_err(io::Error::from)) };
@@ -385,6 +403,18 @@ impl Identity {
         let bytes = offload::fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         let words = bytes.split(|byte| *byte == 0).filter(|word| !word.is_empty());
         words.map(|word| String::from_utf8_lossy(word).into_owned()).collect()
+    }
+
+    /// Whether one of its threads runs, waits for a CPU, or waits for a disk.
+    #[must_use]
+    pub fn has_busy_thread(&self) -> bool {
+        offload::in_place(|| {
+            let Ok(threads) = offload::fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
+            threads.flatten().any(|thread| {
+                let stat = crate::files::read_lossy(thread.path().join("stat")).unwrap_or_default();
+                parse_stat(&stat).is_some_and(|stat| matches!(stat.state, 'R' | 'D'))
+            })
+        })
     }
 
     /// Sends SIGTERM, unless it has exited.

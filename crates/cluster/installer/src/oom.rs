@@ -55,13 +55,14 @@ fn read_score(file: &str) -> io::Result<i32> {
 fn is_own_daemon(process: &Identity, data_dir: &Path) -> bool {
     // Any user and any container can choose its arguments. In /proc, root also owns the files of a process that may not be
     // dumped, but not its directory.
-    let runs_as_root =
-        offload::fs::metadata(format!("/proc/{}", process.pid)).is_ok_and(|found| found.uid() == 0);
-    if !runs_as_root || !shares_namespace(process, "mnt") {
+    let Ok(user) = offload::fs::metadata(format!("/proc/{}", process.pid)).map(|found| found.uid()) else {
+        return false;
+    };
+    if ![0, managed_etcd::USER_ID].contains(&user) || !shares_namespace(process, "mnt") {
         return false;
     }
 
     let input = offload::fs::read_link(format!("/proc/{}/fd/0", process.pid)).unwrap_or_default();
     let is_etcd = data_dir.join("server/etcd").real_path().is_ok_and(|member| input.starts_with(member));
-    is_etcd || is_runtime_process(process, data_dir)
+    is_etcd || (user == 0 && is_runtime_process(process, data_dir))
 }

@@ -11,7 +11,7 @@ use kubelet::containerd::Layout;
 use kubelet::managed_runtime::is_pod_process;
 use offload::PathExt;
 use settings::command_line::Origin;
-use settings::{config_file, supervised};
+use settings::config_file;
 
 /// Time between SIGTERM and SIGKILL.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(20);
@@ -158,33 +158,6 @@ fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
         }
     }
     None
-}
-
-/// Stops the agent that has `lock` as its standard input, unless it was started with this fingerprint. Its containers keep
-/// running.
-pub async fn stop_outdated_agent(lock: &Path, fingerprint: &str) -> Result<()> {
-    let Some(lock) = file_id(lock) else { return Ok(()) };
-    terminate_all(|process| {
-        let is_outdated = is_agent_with_lock(process, lock) && !has_fingerprint(process, fingerprint);
-        if is_outdated {
-            tracing::info!(
-                pid = process.pid,
-                "stopping the agent, whose configuration or binary has changed"
-            );
-        }
-        is_outdated
-    })
-    .await
-}
-
-fn is_agent_with_lock(process: &Identity, lock: FileId) -> bool {
-    process.arguments().get(1).is_some_and(|command| command == "agent")
-        && file_id(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(lock)
-}
-
-fn has_fingerprint(process: &Identity, fingerprint: &str) -> bool {
-    let Ok(origin) = Origin::of_process(process.pid) else { return false };
-    origin.variable(supervised::VARIABLE).is_some_and(|found| found == fingerprint)
 }
 
 /// Sends SIGTERM to the matching processes, and SIGKILL to those that outlast the timeout.

@@ -8,17 +8,18 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::options::BaseContext;
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
+use data_dir::inspection::{DamagedFile, Inspection, Outcome};
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use small_code::StableSort;
 use store::EtcdMember;
 
 use crate::files::{MemberFiles, MemberRecord};
+use crate::member::Member;
 use crate::membership::{ChangeError, Membership};
 use crate::plan::RemovalBlocker;
 use crate::program::Programs;
 use crate::protocol::client_url;
-use crate::supervisor::Supervisor;
 use crate::tuning::Tuning;
 use crate::{exit, member_copy, process, upgrade};
 
@@ -62,6 +63,25 @@ fn connect(files: &MemberFiles, record: &MemberRecord) -> Result<Membership> {
     Ok(Membership::new(&client_url(record.address), files.client_tls(record.address)?)?)
 }
 
+/// The server, which would replace damaged certificates, may be unable to start.
+fn mend_certificates(files: &MemberFiles, record: &MemberRecord) -> Result<()> {
+    let inspection = Inspection::of_server(&files.data_dir);
+    let is_etcds = |file: &DamagedFile| {
+        let is_in = |directory: PathBuf| file.path.starts_with(directory);
+        file.outcome == Outcome::Rebuilt && (is_in(files.tls_path("")) || is_in(files.member_path("")))
+    };
+    if inspection.find().iter().any(is_etcds) {
+        inspection.before_rescue();
+        files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
+    }
+    Ok(())
+}
+
+/// Whether this data directory has the data of a member, even if its record is lost.
+pub fn has_member_data(data_dir: &Path) -> bool {
+    MemberFiles::new(data_dir).has_data()
+}
+
 /// The settings that reach this data directory's member, if it has one.
 pub fn datastore(data_dir: &Path) -> Result<Option<DatastoreFlags>> {
     let files = MemberFiles::new(data_dir);
@@ -96,6 +116,7 @@ pub async fn run(flags: EtcdFlags) -> Result<()> {
             flags.data_dir.display()
         )
     })?;
+    mend_certificates(&files, &record)?;
     let cluster = connect(&files, &record)?;
 
     match flags.command {
@@ -145,23 +166,27 @@ async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership)
 
     let programs = Programs { files: files.clone(), sources: None };
     let tuning = Tuning::for_maintenance();
-    let name = process::configured_name(&files)?;
+    // The server's next start gives the member its node's name in any case.
+    let name = match process::configured_name(&files) {
+        Ok(name) => name,
+        Err(_) => host::system::machine().context("cannot read the hostname")?.hostname,
+    };
     files.issue_certificates(record.address, false, &BaseContext::new(&Default::default()))?;
-    let mut supervisor = Supervisor { files, programs, tuning, name, record, membership };
+    let mut member = Member { files, programs, tuning, name, record, membership };
 
     // A reset beside a working majority would split the cluster.
-    if let Ok(members) = tokio::time::timeout(QUORUM_TIMEOUT, supervisor.wait_until_ready()).await {
+    if let Ok(members) = tokio::time::timeout(QUORUM_TIMEOUT, member.wait_until_ready()).await {
         members?;
         bail!("the cluster has a quorum; use `skiff etcd remove` for members that are lost");
     }
 
-    pki::write_private(&supervisor.files.reset_marker(), b"")?;
-    supervisor.record.force_new_cluster = true;
-    let members = tokio::time::timeout(RESET_TIMEOUT, supervisor.wait_until_ready()).await;
-    process::stop(&supervisor.files).await?;
+    pki::write_private(&member.files.reset_marker(), b"")?;
+    member.record.force_new_cluster = true;
+    let members = tokio::time::timeout(RESET_TIMEOUT, member.wait_until_ready()).await;
+    process::stop(&member.files).await?;
     members.context("etcd did not start in time")??;
 
-    println!("{} is now the only member. Start this server, then join new ones", escape(&supervisor.name));
+    println!("{} is now the only member. Start this server, then join new ones", escape(&member.name));
     Ok(())
 }
 

@@ -2,8 +2,8 @@
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 
-use anyhow::anyhow;
 use offload::fs::File;
+use supervisor::{Failure, FailureKind};
 
 use crate::files::MemberFiles;
 use crate::version::Requirement;
@@ -30,20 +30,21 @@ pub fn met_unknown_entry(files: &MemberFiles) -> bool {
     log_tail(files).is_ok_and(|log| log.lines().any(|line| line == UNKNOWN_ENTRY_PANIC))
 }
 
-/// The error for an etcd that exited, with its last message.
-pub fn error(files: &MemberFiles) -> anyhow::Error {
+/// The last message of an etcd that has exited.
+pub fn explanation(files: &MemberFiles) -> String {
     let log = log_tail(files).unwrap_or_else(|error| error.to_string());
     let message = last_message(&log);
-    let path = files.log_path();
 
     if message == UNKNOWN_ENTRY_PANIC {
-        return anyhow!(
-            "etcd exited: {}. A start of the server takes that; see {}",
-            Requirement::UnknownEntry,
-            path.display()
-        );
+        return format!("{message}; {}. A start of the server takes that", Requirement::UnknownEntry);
     }
-    anyhow!("etcd exited; see {}, which ends with: {message}", path.display())
+    message
+}
+
+/// The error for an etcd that has exited.
+pub fn error(files: &MemberFiles) -> anyhow::Error {
+    let kind = FailureKind::Exited { log: files.log_path(), explanation: explanation(files) };
+    Failure { name: "etcd", kind }.into()
 }
 
 /// Go's runtime reports a crash outside etcd's JSON, and follows it with a stack.

@@ -5,9 +5,11 @@ use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use api_client::options::BaseContext;
+use data_dir::kinds;
 use datastore::{DatastoreFlags, Origin};
+use host::damage::{self, FileError, Format, spare};
 use pki::EtcdPki;
 use serde::{Deserialize, Serialize};
 use store::EtcdTls;
@@ -104,21 +106,16 @@ impl MemberFiles {
 
     pub fn read_record(&self) -> Result<Option<MemberRecord>> {
         let path = self.member_path("member.json");
-        let Some(text) = read_if_exists(&path)? else {
-            ensure!(
-                !self.has_data(),
-                "{} is missing beside etcd's data; restore it from a backup",
-                path.display()
-            );
-            return Ok(None);
-        };
-
-        let damaged = || format!("{} is damaged; restore it from a backup", path.display());
-        let value: serde_json::Value = serde_json::from_str(&text).with_context(damaged)?;
-        if value["format"].as_u64().is_some_and(|format| format > u64::from(FORMAT)) {
-            bail!("{} was written by a newer version of Skiff", path.display());
+        let decode =
+            |path: &Path, bytes: &[u8]| damage::decode_json(path, bytes, Some(Format("format", FORMAT)));
+        let remedy = kinds::MEMBER_REMEDY;
+        match spare::read(&path, &decode) {
+            Ok(None) if self.has_data() => {
+                bail!("{} is missing beside etcd's data. {remedy}", path.display())
+            }
+            Err(error @ FileError::Damaged { .. }) => bail!("{error}. {remedy}"),
+            read => Ok(read?),
         }
-        serde_json::from_value(value).map(Some).with_context(damaged)
     }
 
     /// The record, if the member has finished joining and was not removed.
@@ -128,7 +125,10 @@ impl MemberFiles {
 
     pub fn save_record(&self, record: &MemberRecord) -> Result<()> {
         let text = format!("{:#}\n", serde_json::to_value(record)?);
-        Ok(pki::write_if_changed(&self.member_path("member.json"), &text)?)
+        let path = self.member_path("member.json");
+        pki::write_if_changed(&path, &text)?;
+        spare::update(&path, text.as_bytes());
+        Ok(())
     }
 
     /// Removes the data of a stopped member that never served or voted.
@@ -141,7 +141,9 @@ impl MemberFiles {
     pub fn discard(&self) -> Result<()> {
         self.discard_data()?;
         let path = self.member_path("member.json");
-        offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))
+        spare::remove(&path)
+            .and_then(|()| offload::fs::remove_file(&path))
+            .with_context(|| format!("cannot remove {}", path.display()))
     }
 
     /// Issues the certificates that are missing or due. etcd and its clients read them for every new connection.
@@ -209,7 +211,8 @@ mod tests {
         assert_eq!((found.phase, found.id), (Phase::Member, u64::MAX - 1));
         assert_eq!(found.learned["service-cidr"], "10.43.0.0/16");
         files.save_record(&found).expect("saved");
-        assert_eq!(files.read_record().expect("valid"), Some(found));
+        assert_eq!(record(&fixture[..40]), Ok(Some(found)), "its spare copy is intact");
+        spare::remove(&files.member_path("member.json")).expect("removed");
         assert!(record(&fixture[..40]).is_err_and(|error| error.contains("is damaged")));
         assert!(record(r#"{"format": 2}"#).is_err_and(|error| error.contains("newer version")));
     }

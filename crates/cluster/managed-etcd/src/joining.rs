@@ -9,12 +9,14 @@ use data_dir::layout::{CA, NODE_TOKEN};
 use join::session::Session;
 use serde_json::{Value, json};
 use store::{EtcdAdmin, EtcdMember, EtcdTls};
+use supervisor::{Reports, Supervisor};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
 use crate::files::{self, MemberFiles, MemberRecord};
 use crate::membership::Membership;
 use crate::plan::Phase;
+use crate::process::{EtcdProcess, ProgramChoice};
 use crate::program::Program;
 use crate::protocol::{
     ADD_SERVER, Admission, Candidate, ClusterDescription, DESCRIBE, LocalServer, SHARED_FILES, client_url,
@@ -146,8 +148,18 @@ impl Learner<'_> {
             return Ok(Promotion::Unfit(cluster));
         }
 
-        let running = process::ensure_running(self.files, program, tuning, self.name, self.record).await?;
         let local = EtcdAdmin::new(&client_url(self.record.address), &self.tls)?;
+        let Learner { files, name, record, .. } = *self;
+        let etcd = EtcdProcess {
+            files,
+            program: ProgramChoice::Fixed(program),
+            tuning,
+            name,
+            record,
+            admin: &local,
+        };
+        let running = Supervisor::new(&etcd, &Reports::default()).adopt_or_start().await?;
+
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         let mut backoff = RETRY;
         let mut logged = String::new();

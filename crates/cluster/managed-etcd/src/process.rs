@@ -3,28 +3,35 @@
 //! It is configured by a file, with which etcd ignores `ETCD_*` variables, and recognised by its standard input.
 
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, bail};
+use async_trait::async_trait;
 use host::disk_reserve::DiskReserve;
-use host::process::{Daemon, Identity, ProcessError};
+use host::process::{Daemon, Identity};
 use offload::PathExt;
 use offload::fs::File;
 use serde_json::json;
+use store::EtcdAdmin;
+use supervisor::{Environment, Supervised};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use transport::reservation::{self, Listener, Reserved};
 
+use crate::account::{Account, Paths};
 use crate::files::{self, MemberFiles, MemberRecord};
-use crate::program::{ARCHITECTURE_VARIABLE, Program, SETTING_BEFORE_3_6};
+use crate::plan::{Phase, REMOVED};
+use crate::program::{ARCHITECTURE_VARIABLE, Program, Programs, SETTING_BEFORE_3_6};
 use crate::protocol::{CLIENT_PORT, PEER_PORT, client_url, peer_url};
 use crate::tuning::{METRICS_PORT, Tuning};
-use crate::version::{Minor, V3_6};
+use crate::version::{Minor, Requirement, V3_6};
 use crate::{exit, memory};
 
 const CONFIG_FLAG: &str = "--config-file";
 /// An empty file that only this directory's etcd has as its standard input.
 const STDIN: &str = "stdin";
+const MEMORY_VARIABLE: &str = "GOMEMLIMIT";
 /// Time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// etcd exits when it cannot grow its database or allocate the next WAL segment of 64 MB.
@@ -59,16 +66,16 @@ pub fn reserve_ports(address: IpAddr, tuning: &Tuning) -> Result<Vec<Reserved<()
 }
 
 fn render_config(
-    files: &MemberFiles,
+    paths: &Paths,
     name: &str,
     record: &MemberRecord,
     version: Minor,
     tuning: &Tuning,
 ) -> String {
-    let certificate = files.tls_path("member.pem").display().to_string();
+    let certificate = paths.certificate.display().to_string();
     let tls = json!({
         "cert-file": certificate, "key-file": certificate, "client-cert-auth": true,
-        "trusted-ca-file": files.tls_path("ca.crt").display().to_string(),
+        "trusted-ca-file": paths.ca.display().to_string(),
     });
     let clients = client_url(record.address);
     let peers = peer_url(record.address);
@@ -76,7 +83,7 @@ fn render_config(
 
     let mut config = json!({
         "name": name,
-        "data-dir": files.member_path("data").display().to_string(),
+        "data-dir": paths.data.display().to_string(),
         "listen-client-urls": clients, "advertise-client-urls": clients,
         "listen-peer-urls": peers, "initial-advertise-peer-urls": peers,
         "client-transport-security": tls, "peer-transport-security": tls,
@@ -115,98 +122,178 @@ pub fn configured_name(files: &MemberFiles) -> Result<String> {
 
 /// The running etcd of this data directory.
 pub fn find_running(files: &MemberFiles) -> Result<Option<Identity>> {
-    let inode = |path: &Path| path.stat().ok().map(|file| (file.dev(), file.ino()));
-    let Some(own) = inode(&files.member_path(STDIN)) else { return Ok(None) };
-
-    let processes = host::process::all().context("cannot list processes")?;
-    Ok(processes.into_iter().find(|process| {
-        process.arguments().iter().any(|argument| argument == CONFIG_FLAG)
-            && inode(Path::new(&format!("/proc/{}/fd/0", process.pid))) == Some(own)
-    }))
-}
-
-/// Adopts the running etcd, or starts one. It is restarted if its configuration changed or its program was upgraded.
-pub async fn ensure_running(
-    files: &MemberFiles,
-    program: &Program,
-    tuning: &Tuning,
-    name: &str,
-    record: &MemberRecord,
-) -> Result<Identity> {
-    let path = files.config_path();
-    let wanted = render_config(files, name, record, program.version.minor, tuning);
-    let reserve = DiskReserve::new(&files.member_path(""), RESERVE_BYTES);
-    reserve.fill();
-
-    if let Some(running) = find_running(files)? {
-        let is_upgraded = running.program().is_some_and(|path| program.replaces(&path));
-        if !is_upgraded && files::read_if_exists(&path)?.as_ref() == Some(&wanted) {
-            return Ok(running);
-        }
-        stop(files).await?;
-    }
-
-    // The ports are bound only as a test, so that a conflict is reported with its remedy.
-    drop(bind_ports(record.address).await?);
-    reserve.release_if_needed();
-
-    pki::write_if_changed(&path, &wanted)?;
-    spawn(files, program, &path)
-}
-
-fn spawn(files: &MemberFiles, program: &Program, config: &Path) -> Result<Identity> {
-    pki::write_if_changed(&files.member_path(STDIN), "")?;
-    let stdin = File::open(files.member_path(STDIN)).context("cannot open etcd's standard input")?;
-
-    let mut daemon = Daemon::new(&program.path, files.log_path())
-        .args([CONFIG_FLAG])
-        .args([config])
-        .stdin(stdin)
-        // A proxy for image pulls must not get the traffic between members.
-        .env("NO_PROXY", "*")
-        .env("no_proxy", "*")
-        .env("GOMEMLIMIT", memory::etcd_share(host::memory::limit()).to_string())
-        .env("GOGC", memory::HEAP_GROWTH_PERCENT.to_string());
-    if cfg!(target_arch = "aarch64") {
-        daemon = daemon.env(ARCHITECTURE_VARIABLE, "arm64");
-    }
-
-    let started = daemon.spawn().map_err(|error| match error {
-        // It did start, and has exited already.
-        ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::Other => exit::error(files),
-        error => anyhow!(error).context("cannot start etcd"),
-    })?;
-    tracing::info!(pid = started.pid, version = %program.version, "started etcd");
-    Ok(started)
+    supervisor::find_by_stdin(&files.member_path(STDIN), CONFIG_FLAG).context("cannot list processes")
 }
 
 /// Stops the etcd of this data directory, if it runs.
 pub async fn stop(files: &MemberFiles) -> Result<()> {
     let Some(running) = find_running(files)? else { return Ok(()) };
-    running.terminate().context("cannot stop etcd")?;
-
-    if tokio::time::timeout(STOP_TIMEOUT, running.exited()).await.is_err() {
-        running.kill().context("cannot kill etcd")?;
-        running.exited().await.context("cannot wait for etcd")?;
-    }
-    Ok(())
+    supervisor::stop(running, STOP_TIMEOUT).await.context("cannot stop etcd")
 }
 
 /// Empties the log for a new member, so that [`exit`] does not find the fate of an earlier one.
 pub fn start_new_log(files: &MemberFiles) -> Result<()> {
-    rotate_log(files, 0)
+    let path = files.log_path();
+    host::daemon_log::rotate(&path, 0).with_context(|| format!("cannot rotate {}", path.display()))
 }
 
-/// Moves the log's contents to `etcd.log.1` if it has more than `limit` bytes.
-pub fn rotate_log(files: &MemberFiles, limit: u64) -> Result<()> {
-    let path = files.log_path();
-    host::daemon_log::rotate(&path, limit).with_context(|| format!("cannot rotate {}", path.display()))
+/// Which etcd is started.
+#[derive(Clone, Copy)]
+pub enum ProgramChoice<'a> {
+    Fixed(&'a Program),
+    /// A package or `skiff etcd upgrade` may have replaced the program since the last start.
+    AtEachStart(&'a Programs),
+}
+
+impl ProgramChoice<'_> {
+    pub async fn choose(self, files: &MemberFiles) -> Result<Program> {
+        match self {
+            Self::Fixed(program) => Ok(program.clone()),
+            Self::AtEachStart(programs) if files.has_data() => programs.for_member().await,
+            Self::AtEachStart(programs) => programs.for_new_member(Requirement::Any).await,
+        }
+    }
+}
+
+/// A member's etcd, which may not be running.
+pub struct EtcdProcess<'a> {
+    pub files: &'a MemberFiles,
+    pub program: ProgramChoice<'a>,
+    pub tuning: &'a Tuning,
+    pub name: &'a str,
+    pub record: &'a MemberRecord,
+    /// A client of this member.
+    pub admin: &'a EtcdAdmin,
+}
+
+impl EtcdProcess<'_> {
+    /// The program, the user and the configuration of a start.
+    async fn plan(&self) -> Result<(Program, Account, String)> {
+        let program = self.program.choose(self.files).await?;
+        let account = Account::choose(self.files, &program).await;
+
+        let paths = account.paths(self.files);
+        let config = render_config(&paths, self.name, self.record, program.version.minor, self.tuning);
+        Ok((program, account, config))
+    }
+
+    fn reserve(&self) -> DiskReserve {
+        DiskReserve::new(&self.files.member_path(""), RESERVE_BYTES)
+    }
+
+    fn open_stdin(&self) -> Result<File> {
+        let path = self.files.member_path(STDIN);
+        if !path.is_present() {
+            pki::write_private(&path, b"")?;
+        }
+        File::open(&path).with_context(|| format!("cannot open {}", path.display()))
+    }
+
+    /// Records that the cluster has removed the member, if it has, and fails then.
+    pub fn refuse_if_removed(&self) -> Result<()> {
+        if exit::was_removed(self.files) {
+            self.files.save_record(&MemberRecord { phase: Phase::Removed, ..self.record.clone() })?;
+            bail!(REMOVED);
+        }
+        Ok(())
+    }
+}
+
+fn memory_share() -> String {
+    memory::etcd_share(host::memory::limit()).to_string()
+}
+
+#[async_trait]
+impl Supervised for EtcdProcess<'_> {
+    fn name(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn log_file(&self) -> PathBuf {
+        self.files.log_path()
+    }
+
+    async fn find(&self) -> Result<Option<Identity>> {
+        // Before each start or adoption, since the disk may have space again.
+        self.reserve().fill();
+        find_running(self.files)
+    }
+
+    async fn is_current(&self, running: Identity) -> Result<bool> {
+        let (program, _, config) = self.plan().await?;
+        let is_upgraded = running.program().is_some_and(|path| program.replaces(&path));
+        let has_config =
+            offload::fs::read(self.files.config_path()).is_ok_and(|found| found == config.as_bytes());
+
+        let environment = Environment::of(running).context("cannot read its environment")?;
+        let has_memory_share =
+            environment.get(MEMORY_VARIABLE).is_some_and(|found| *found == *memory_share());
+        Ok(!is_upgraded && has_config && has_memory_share)
+    }
+
+    async fn retire(&self, running: Identity) -> Result<()> {
+        supervisor::stop(running, STOP_TIMEOUT).await
+    }
+
+    async fn spawn(&self) -> Result<Identity> {
+        // The ports are bound only as a test, so that a conflict is reported with its remedy.
+        drop(bind_ports(self.record.address).await?);
+        self.reserve().release_if_needed();
+
+        let (program, account, config) = self.plan().await?;
+        let path = self.files.config_path();
+        pki::write_if_changed(&path, &config)?;
+
+        let mut daemon = Daemon::new(&program.path, self.log_file())
+            .args([CONFIG_FLAG])
+            .args([path])
+            .stdin(self.open_stdin()?)
+            // A proxy for image pulls must not get the traffic between members.
+            .env("NO_PROXY", "*")
+            .env("no_proxy", "*")
+            .env(MEMORY_VARIABLE, memory_share())
+            .env("GOGC", memory::HEAP_GROWTH_PERCENT.to_string());
+        if cfg!(target_arch = "aarch64") {
+            daemon = daemon.env(ARCHITECTURE_VARIABLE, "arm64");
+        }
+        if let Account::Unprivileged(account) = account {
+            // etcd takes the last file. The first still shows in `ps` whose etcd this is.
+            let copy = account.hand_over(self.files)?;
+            daemon = daemon.args([CONFIG_FLAG]).args([copy]).user(account.user, account.program);
+        }
+        Ok(daemon.spawn()?)
+    }
+
+    async fn probe(&self, _running: Identity) -> Result<()> {
+        if self.admin.without_quorum().known_members().await.is_ok() {
+            return Ok(());
+        }
+
+        // An etcd that has had no quorum since its start serves only its peers. The kernel accepts connections for a hung one
+        // too, but only etcd closes them.
+        let mut peer =
+            TcpStream::connect((self.record.address, PEER_PORT)).await.context("its peer port is closed")?;
+        peer.shutdown().await?;
+        tokio::io::copy(&mut peer.take(1 << 10), &mut tokio::io::sink()).await?;
+        Ok(())
+    }
+
+    fn explain_exit(&self) -> Option<String> {
+        Some(exit::explanation(self.files))
+    }
+
+    fn check_restart(&self) -> Result<()> {
+        self.refuse_if_removed()?;
+        if !self.files.has_data() {
+            bail!("etcd's data in {} is gone", self.files.member_path("data").display());
+        }
+        Ok(())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Phase;
     use crate::version::V3_5;
 
     #[test]
@@ -214,7 +301,7 @@ mod tests {
         let record = MemberRecord::new(Phase::Member, [192, 0, 2, 1].into());
         let config_of = |version| {
             render_config(
-                &MemberFiles::new("data".as_ref()),
+                &Account::Own.paths(&MemberFiles::new("data".as_ref())),
                 "server-1",
                 &record,
                 version,

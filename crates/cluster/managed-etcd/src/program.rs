@@ -60,10 +60,13 @@ impl Program {
         }
     }
 
+    pub fn is_own_copy(&self) -> bool {
+        self.path.ends_with(OWN_COPY)
+    }
+
     /// Whether an etcd that was started from `running` is outdated. An installed program may be a wrapper, with another path.
     pub fn replaces(&self, running: &Path) -> bool {
-        !running.is_present()
-            || (self.path.ends_with(OWN_COPY) && !host::bind_mounts::is_same_file(&self.path, running))
+        !running.is_present() || (self.is_own_copy() && !host::bind_mounts::is_same_file(&self.path, running))
     }
 }
 
@@ -158,8 +161,14 @@ impl Programs {
         }
 
         let own = self.own_copy();
-        let usual =
-            if own.is_present() { Program::from_path(&own).await } else { Program::installed().await };
+        let usual = if own.is_present() {
+            match Program::from_path(&own).await {
+                Err(damaged) => return self.fetch(requirement, damaged).await,
+                program => program,
+            }
+        } else {
+            Program::installed().await
+        };
         let usual = usual.with_context(|| {
             format!(
                 "this member's etcd is missing; install it again ({}), or pass --etcd-image: {requirement}",

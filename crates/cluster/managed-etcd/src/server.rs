@@ -14,10 +14,12 @@ use image_store::program::ImageSources;
 use join::server_token::ServerToken;
 use join::session::Session;
 use offload::PathExt;
+use supervisor::Reports;
 
 use crate::files::{MemberFiles, MemberRecord};
 use crate::flags::HaFlags;
 use crate::joining::{self, Learner, Promotion};
+use crate::member::Member;
 use crate::membership::Membership;
 use crate::plan::{self, Phase, StartInputs, StartMode};
 use crate::program::{Program, Programs};
@@ -25,11 +27,10 @@ use crate::protocol::{ClusterDescription, ETCD_CA, LocalServer, client_url, peer
 use crate::service::JoinService;
 use crate::settings::{self, Settings};
 use crate::sources::Sources;
-use crate::supervisor::Supervisor;
 use crate::token::TokenAcceptor;
 use crate::tuning::Tuning;
 use crate::version::{Minor, Requirement};
-use crate::{nodes, process};
+use crate::{account, nodes, process};
 
 /// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
 pub struct HighAvailability {
@@ -49,7 +50,8 @@ pub struct HighAvailability {
     /// The version of etcd in the cluster that is joined, if its server says.
     cluster_etcd: Option<Minor>,
     service: Option<Arc<JoinService>>,
-    supervisor: Option<Supervisor>,
+    member: Option<Member>,
+    process_reports: Reports,
 }
 
 #[derive(PartialEq, Eq)]
@@ -134,7 +136,8 @@ impl HighAvailability {
             url: flags.server.clone(),
             session: None,
             service: None,
-            supervisor: None,
+            member: None,
+            process_reports: Reports::default(),
             files,
             base,
             start,
@@ -169,6 +172,16 @@ impl HighAvailability {
     /// The settings of the cluster that this server joined. They are the defaults of its flags.
     pub fn cluster_settings(&self) -> &Settings {
         &self.learned
+    }
+
+    /// Is told if the member keeps failing.
+    pub fn process_reports(&self) -> &Reports {
+        &self.process_reports
+    }
+
+    /// Whether this server had joined before this start, and has not been removed.
+    pub fn is_established_member(&self) -> bool {
+        self.start == StartMode::Resume && !crate::exit::was_removed(&self.files)
     }
 
     /// Points `datastore` at the member if there is one, and returns the API server's handler for joins.
@@ -206,15 +219,15 @@ impl HighAvailability {
         self.programs.sources = Some(sources.clone());
 
         let started = self.base.shutdown.run_until_cancelled(self.start_member(&service.local)).await;
-        let Some(supervisor) = started.transpose()?.flatten() else { return Ok(false) };
+        let Some(member) = started.transpose()?.flatten() else { return Ok(false) };
 
         sources.record(&self.files);
-        service.membership.get_or_init(|| supervisor.membership.clone());
-        self.supervisor = Some(supervisor);
+        service.membership.get_or_init(|| member.membership.clone());
+        self.member = Some(member);
         Ok(true)
     }
 
-    async fn start_member(&self, local: &LocalServer) -> Result<Option<Supervisor>> {
+    async fn start_member(&self, local: &LocalServer) -> Result<Option<Member>> {
         match self.start {
             StartMode::Create => self.create(local).await?,
             StartMode::Join | StartMode::FinishJoin => {
@@ -235,16 +248,16 @@ impl HighAvailability {
             self.files.member_path("").display()
         );
 
-        let mut supervisor =
-            self.supervisor(local, MemberRecord { phase: Phase::Member, address: local.address, ..record })?;
-        self.files.save_record(&supervisor.record)?;
+        let mut member =
+            self.member(local, MemberRecord { phase: Phase::Member, address: local.address, ..record })?;
+        self.files.save_record(&member.record)?;
 
         let members = tokio::select! {
-            members = supervisor.wait_until_ready() => members?,
-            never = supervisor.renew_certificates(&self.base) => match never {},
+            members = member.wait_until_ready() => members?,
+            never = member.renew_certificates(&self.base) => match never {},
         };
-        supervisor.record.id = supervisor.membership.admin.status().await?.id;
-        self.files.save_record(&supervisor.record)?;
+        member.record.id = member.membership.admin.status().await?.id;
+        self.files.save_record(&member.record)?;
         self.finish_reset(local).await?;
 
         if self.start == StartMode::Resume && self.url.is_some() && members.len() == 1 {
@@ -254,13 +267,13 @@ impl HighAvailability {
             );
         }
 
-        let id = supervisor.record.id;
+        let id = member.record.id;
         let url = peer_url(local.address);
-        if members.iter().any(|member| member.id == id && !member.peer_urls.contains(&url)) {
+        if members.iter().any(|listed| listed.id == id && !listed.peer_urls.contains(&url)) {
             tracing::info!(url, "changing the address of this server's etcd member");
-            supervisor.membership.admin.set_peer_url(id, &url).await?;
+            member.membership.admin.set_peer_url(id, &url).await?;
         }
-        Ok(Some(supervisor))
+        Ok(Some(member))
     }
 
     /// Advances the revision after a reset. The member may have been behind the lost ones, whose revisions the nodes have
@@ -277,15 +290,17 @@ impl HighAvailability {
         offload::fs::remove_file(&marker).with_context(|| format!("cannot remove {}", marker.display()))
     }
 
-    fn supervisor(&self, local: &LocalServer, record: MemberRecord) -> Result<Supervisor> {
+    fn member(&self, local: &LocalServer, record: MemberRecord) -> Result<Member> {
         self.files.issue_certificates(local.address, record.phase == Phase::Creating, &self.base)?;
+        // An etcd that is adopted may have outlived its certificate.
+        account::copy_certificates(&self.files)?;
         let membership = Membership::new(&client_url(local.address), self.files.client_tls(local.address)?)?;
 
         let files = self.files.clone();
         let programs = self.programs.clone();
         let tuning = self.tuning.clone();
         let name = local.name.clone();
-        Ok(Supervisor { files, programs, tuning, name, record, membership })
+        Ok(Member { files, programs, tuning, name, record, membership })
     }
 
     /// Starts a new etcd cluster, and copies the embedded store to it. Until the marker is written, the embedded store holds
@@ -303,7 +318,7 @@ impl HighAvailability {
         self.files.save_record(&record)?;
         self.files.discard_data()?;
         process::start_new_log(&self.files)?;
-        self.supervisor(local, record)?.wait_until_ready().await?;
+        self.member(local, record)?.wait_until_ready().await?;
 
         if !checks::has_embedded_store(data_dir)? {
             return Ok(());
@@ -406,7 +421,7 @@ impl HighAvailability {
     pub async fn withdraw_on_failure<T>(&self, outcome: Result<T>) -> Result<T> {
         if outcome.is_err()
             && matches!(self.start, StartMode::Join | StartMode::FinishJoin)
-            && let Some(member) = &self.supervisor
+            && let Some(member) = &self.member
         {
             self.learner(&member.name, &member.record)?.withdraw().await;
         }
@@ -432,7 +447,7 @@ impl HighAvailability {
 
     /// Supervises the member until shutdown, which etcd survives. `client` has all permissions.
     pub async fn run(self, client: kube::Client) -> Result<()> {
-        let (Some(supervisor), Some(service)) = (&self.supervisor, &self.service) else {
+        let (Some(member), Some(service)) = (&self.member, &self.service) else {
             self.base.shutdown.run_until_cancelled(nodes::release_all(client)).await;
             self.base.shutdown.cancelled().await;
             return Ok(());
@@ -441,10 +456,10 @@ impl HighAvailability {
         let context = self.base.context(client);
         tokio::select! {
             () = context.shutdown.cancelled() => Ok(()),
-            outcome = supervisor.keep_running() => outcome,
-            () = supervisor.maintain() => Ok(()),
-            never = supervisor.renew_certificates(&self.base) => match never {},
-            () = nodes::run(&context, &supervisor.membership, &service.local, supervisor.record.id) => Ok(()),
+            outcome = member.keep_running(&self.process_reports) => outcome,
+            () = member.maintain() => Ok(()),
+            never = member.renew_certificates(&self.base) => match never {},
+            () = nodes::run(&context, &member.membership, &service.local, member.record.id) => Ok(()),
         }
     }
 }

@@ -125,9 +125,8 @@ async fn follow_agent(mut agent: UnixStream, responder: &mut Responder, port: u1
 
 /// Whether a process is a DNS daemon of this data directory and network namespace, of any version.
 pub fn is_daemon(process: &Identity, data_dir: &Path) -> bool {
-    let network = PathBuf::from(format!("/proc/{}/ns/net", process.pid));
     // First, because reading a process's arguments blocks while it waits for a page of a hung share.
-    if !is_same_file(&network, Path::new("/proc/self/ns/net")) {
+    if !supervisor::shares_network(*process) {
         return false;
     }
 

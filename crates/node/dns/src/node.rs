@@ -11,16 +11,16 @@ use api_client::{Api, Context, ObjectKey};
 use host::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use small_code::SpawnBoxed;
+use supervisor::Supervisor;
 use tokio::sync::{Notify, mpsc, watch};
 use transport::retry::Backoff;
 
+use crate::daemon_process::{DaemonConfig, DaemonProcess};
 use crate::namespaces_and_nodes::NamespacesAndNodes;
 use crate::redirect::{self, Role};
 use crate::responder::{Responder, ResponderConfig};
 use crate::saved::SavedFile;
 use crate::server::DNS_PORT;
-use crate::supervisor::{DaemonPaths, Supervisor};
 use crate::updates::Desired;
 use crate::zone_objects::{self, ZoneObjects};
 use crate::{config_maps, role};
@@ -39,7 +39,7 @@ pub struct NodeConfig {
     /// Serve only while the cluster has the built-in DNS Service. This is how agents follow `--disable coredns`.
     pub requires_service: bool,
     /// With this, a daemon serves the queries, and names and stub domains are saved for a restart without a server.
-    pub daemon: Option<DaemonPaths>,
+    pub daemon: Option<DaemonConfig>,
     /// Receives the addresses that no other DNS server has taken over, once that is known.
     pub served_addresses: watch::Sender<Option<Vec<IpAddr>>>,
 }
@@ -110,18 +110,17 @@ async fn serve(
     rules: &Rules<'_>,
     is_redirected: bool,
 ) -> Result<()> {
-    if let Some(paths) = &config.daemon {
-        let supervisor = Supervisor {
-            paths,
-            config: &config.responder,
+    if let Some(daemon) = &config.daemon {
+        let process = DaemonProcess {
+            config: daemon,
+            responder: &config.responder,
             is_redirected,
             desired,
             wanted_port: &rules.wanted_port,
             active_port: rules.active_port.subscribe(),
+            connection: Default::default(),
         };
-        let rotation = host::daemon_log::keep_rotating(supervisor.log_file());
-        context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(rotation));
-        match supervisor.run().await? {}
+        return Err(Supervisor::new(&process, &daemon.reports).keep_running().await);
     }
 
     let mut responder = Responder::new(config.responder.clone(), context.entropy.clone());

@@ -5,13 +5,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
-use host::process::{Daemon, Identity};
+use host::damage::{self, FileError, Format};
+use host::process::Daemon;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use crate::config::Config;
-use crate::files;
 use crate::network::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
 use crate::paths::{builtin_runtime_dir_in, cni_config_dir_in};
 use crate::runtime_daemon::{DaemonError, RuntimeDaemon, proxy, socket_path, write_private};
@@ -54,6 +54,7 @@ pub(crate) fn daemon_under(data_dir: &Path) -> RuntimeDaemon {
         pid_file: directory.join("runtime.pid"),
         log_file: directory.join("runtime.log"),
         identifying_argument: directory.clone(),
+        leading_arguments: &["runtime", "--root"],
         directory,
     }
 }
@@ -81,15 +82,23 @@ impl BuiltinRuntime {
     /// The runtime as it was last started, but from this executable; `None` if it never was.
     pub(crate) fn as_last_started(data_dir: &Path) -> Result<Option<Self>, DaemonError> {
         let daemon = daemon_under(data_dir);
-        let Some(invocation) = read_invocation(&daemon.directory.join(INVOCATION_FILE))? else {
-            return Ok(None);
+        let file = daemon.directory.join(INVOCATION_FILE);
+        let arguments = match read_invocation(&file) {
+            Ok(Some(invocation)) => invocation.arguments,
+            Ok(None) => return Ok(None),
+            // Containers can be stopped and removed with the defaults too.
+            Err(error @ FileError::Damaged { .. }) => {
+                tracing::warn!(%error, "using the default settings of the built-in runtime");
+                render_arguments(&Config::new("", data_dir), &daemon)
+            }
+            Err(error) => return Err(DaemonError::File { path: file, cause: error.into() }),
         };
 
         daemon.create_directories()?;
         Ok(Some(Self {
             daemon,
             program: std::env::current_exe().map_err(DaemonError::file(Path::new("/proc/self/exe")))?,
-            arguments: invocation.arguments,
+            arguments,
             registries_file: None,
             mirrors_only: false,
             adopts_any: true,
@@ -112,24 +121,25 @@ impl BuiltinRuntime {
         self.arguments.windows(2).any(|pair| pair == [flag, value])
     }
 
-    /// Adopts the running daemon if it is current, or starts one. Returns when it responds.
-    pub(crate) async fn ensure_running(&self) -> Result<Identity, DaemonError> {
-        let file = self.daemon.directory.join(INVOCATION_FILE);
-        let desired = Invocation {
+    fn invocation(&self) -> Invocation {
+        Invocation {
             format: INVOCATION_FORMAT,
             arguments: self.arguments.clone(),
             fingerprint: self.fingerprint(),
-        };
-
-        // An unreadable record only costs a restart, which replaces it.
-        let is_current = read_invocation(&file).is_ok_and(|last| last.as_ref() == Some(&desired));
-        if let Some(running) = self.daemon.adopt_or_stop(|_| is_current || self.adopts_any).await? {
-            return Ok(running);
         }
+    }
 
-        let text =
-            serde_json::to_vec(&desired).map_err(io::Error::other).map_err(DaemonError::file(&file))?;
-        write_private(&file, &text)?;
+    /// Whether the running daemon was started as a new one would be. An unreadable record only costs a restart, which replaces it.
+    pub(crate) fn is_current(&self) -> bool {
+        let last = read_invocation(&self.daemon.directory.join(INVOCATION_FILE));
+        self.adopts_any || last.is_ok_and(|last| last == Some(self.invocation()))
+    }
+
+    /// Records how the daemon is started, and returns that.
+    pub(crate) fn prepare_command(&self) -> Result<Daemon, DaemonError> {
+        let file = self.daemon.directory.join(INVOCATION_FILE);
+        let text = serde_json::to_vec(&self.invocation()).map_err(io::Error::other);
+        write_private(&file, &text.map_err(DaemonError::file(&file))?)?;
 
         let mut command = Daemon::new(&self.program, &self.daemon.log_file).args(&self.arguments);
         if let Some(registries) = &self.registries_file {
@@ -138,7 +148,7 @@ impl BuiltinRuntime {
         if self.mirrors_only {
             command = command.args(["--disable-default-registry-endpoint"]);
         }
-        self.daemon.start(command).await
+        Ok(command)
     }
 
     /// A file that cannot be read counts as missing here. The start then reports it.
@@ -154,8 +164,8 @@ impl BuiltinRuntime {
     }
 }
 
-fn read_invocation(path: &Path) -> Result<Option<Invocation>, DaemonError> {
-    files::read_versioned(path, INVOCATION_FORMAT).map_err(DaemonError::file(path))
+fn read_invocation(path: &Path) -> Result<Option<Invocation>, FileError> {
+    damage::read_json(path, Some(Format("format", INVOCATION_FORMAT)))
 }
 
 fn render_arguments(config: &Config, daemon: &RuntimeDaemon) -> Vec<String> {

@@ -9,12 +9,14 @@ use api_client::identity::Identity;
 use api_client::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
+use futures::TryFutureExt as _;
 use host::nft::NftProgram;
 use installer::cluster_upgrade::machine::LocalMachine;
 use join::agent::LocalNode;
 use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
 use kube_proxy::status::ProxyHealth;
+use kube_proxy::test_service::TestService;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
 use kubelet::managed_runtime::runtime_socket;
@@ -24,6 +26,7 @@ use settings::cluster::{Adoption, ClusterSettings};
 use settings::recorded::Recorded;
 use settings::registration::Writer;
 use small_code::{SpawnBoxed, SpawnBoxedInSet};
+use supervisor::Reports;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -33,7 +36,7 @@ use crate::tasks::supervise;
 
 const KUBELET_PORT: u16 = 10250;
 
-/// Runs until shutdown. If a component fails, the whole process exits, to be restarted.
+/// Runs until shutdown. If the kubelet fails, the whole process exits, to be restarted.
 pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<()> {
     let mut adoption = preflight_settings(&mut flags)?;
     preflight::at_start(&flags.setup(adoption.knows_cidrs())?).await?;
@@ -77,6 +80,7 @@ async fn start_components(
     kubelet.network_problem = network.problem();
     kubelet.add_on_directories = data_dir::ownership::add_on_directories(&node.data_dir)?;
 
+    let reports = kubelet.process_reports.clone();
     let dns = dns_config(node, &kubelet);
     let kubelet_context = base.context(credentials.kubelet);
     let proxy_context = base.context(credentials.proxy);
@@ -94,6 +98,7 @@ async fn start_components(
 
     let setup = flags.setup(true)?;
     let proxy_health = ProxyHealth::default();
+    let test_service = TestService::default();
     let tested = TestedNode {
         context: proxy_context.clone(),
         kubelet_client: kubelet_context.client.clone(),
@@ -104,26 +109,44 @@ async fn start_components(
         runtime: cri::Client::new(&runtime_socket(&kubelet)),
         kubelet: kubelet.self_test.insert(Default::default()).clone(),
         proxy: proxy_health.clone(),
+        service: test_service.clone(),
         policy,
         dns_addresses: dns.served_addresses.subscribe(),
-        failing_processes: tokio::sync::watch::channel(Default::default()).1,
+        failing_processes: reports.subscribe(),
     };
     base.tasks.spawn_boxed(self_test::run(tested));
 
     let link = network.link.clone();
     components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
-    let network_context = proxy_context.clone();
     let kubelet_client = kubelet_context.client.clone();
-    components.spawn_boxed(async move {
-        network.run(network_context, kubelet_client).await.context("pod network")
-    });
+    components.spawn_boxed(keep_running(
+        "the pod network",
+        reports.clone(),
+        proxy_context.clone(),
+        move |context| network.clone().run(context, kubelet_client.clone()).err_into(),
+    ));
 
     components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
     let dns_context = proxy_context.clone();
     components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
-    components.spawn_boxed(run_proxy(flags.node.clone(), ranges, proxy_health, proxy_context));
+
+    let node = node.clone();
+    components.spawn_boxed(keep_running("kube-proxy", reports, proxy_context, move |context| {
+        run_proxy(node.clone(), ranges.clone(), proxy_health.clone(), test_service.clone(), context)
+    }));
     Ok(components)
+}
+
+/// Restarts a component without which the kubelet still looks after its pods.
+async fn keep_running<F: Future<Output = Result<()>>>(
+    name: &'static str,
+    reports: Reports,
+    context: api_client::Context,
+    run: impl Fn(api_client::Context) -> F,
+) -> Result<()> {
+    let run = |shutdown| run(api_client::Context { shutdown, ..context.clone() });
+    supervisor::keep_component_running(name, &reports, &context.shutdown, run).await
 }
 
 fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
@@ -135,9 +158,10 @@ fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
         },
         requires_service: true,
         served_addresses: Default::default(),
-        daemon: Some(dns::DaemonPaths {
+        daemon: Some(dns::DaemonConfig {
             program: kubelet.builtin.program.clone(),
             data_dir: node.data_dir.clone(),
+            reports: kubelet.process_reports.clone(),
         }),
     }
 }
@@ -160,6 +184,7 @@ async fn run_proxy(
     node: Recorded<NodeFlags>,
     ranges: Ranges,
     health: ProxyHealth,
+    test_service: TestService,
     context: api_client::Context,
 ) -> Result<()> {
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
@@ -169,6 +194,7 @@ async fn run_proxy(
 
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
     proxy.health = health;
+    proxy.test_service = test_service;
     proxy.optional_ports = kube_proxy::OptionalPorts {
         wireguard: node.backend.wireguard_port(),
         control_plane_vip: ClusterSettings::stored(&node.data_dir).vip(),
@@ -176,7 +202,7 @@ async fn run_proxy(
 
     let settings = proxy_settings(&node)?;
     settings.start(&mut proxy, &node.addressing.node_ips(), &context).await?;
-    kube_proxy::run(context, proxy, nft).await.context("kube-proxy")
+    Ok(kube_proxy::run(context, proxy, nft).await?)
 }
 
 fn proxy_settings(node: &NodeFlags) -> Result<ProxySettings> {

@@ -20,18 +20,21 @@ use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
 use datastore::Datastore;
 use jiff::SignedDuration;
-use join::agent::{EgressSelectorMode, JoinFlags};
+use join::agent::EgressSelectorMode;
 use managed_etcd::HighAvailability;
 use pki::Names;
 use rotation::ServerCertificates;
 use settings::cluster::ClusterSettings;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
+use supervisor::Reports;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::flags::{AgentFlags, ServerFlags};
+use crate::flags::ServerFlags;
+use crate::node_process::AgentProcess;
+use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{control_plane_vip, load_balancers, local_storage, node_process, node_token, stored_version};
@@ -59,6 +62,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         .await
         .with_context(|| format!("cannot listen on {}", plan.listen))?;
     let mut lock = RoleLock::acquire(&plan.data_dir, "server")?;
+    let reports = ha.process_reports().clone();
     if !start_etcd(&mut ha, &mut lock, &flags, &shutdown).await? {
         return Ok(());
     }
@@ -103,9 +107,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
 
     if !flags.disable_agent {
-        start_agent(&flags, connection, context, &mut components).await?;
+        start_agent(&flags, connection, context, reports, &mut components).await?;
     } else {
-        installer::processes::stop_outdated_agent(&plan.data_dir.join("agent/agent.lock"), "none").await?;
+        node_process::stop(&plan.data_dir).await?;
     }
 
     let outcome = supervise(components, &shutdown).await;
@@ -148,27 +152,36 @@ async fn start_etcd(
     shutdown: &CancellationToken,
 ) -> Result<bool> {
     let images = flags.node.registries.image_sources(&flags.node.data_dir)?;
-    tokio::select! {
+    let reports = ha.process_reports().clone();
+    let started = tokio::select! {
         started = ha.start(lock, &images) => started,
-        Err(error) = node_process::supervise_during_start(flags, shutdown) => Err(error),
+        Err(error) = node_process::supervise_during_start(flags, &reports, shutdown) => Err(error),
+    };
+
+    if started.is_err() && ha.is_established_member() {
+        node_process::start_without_server(flags).await;
     }
+    started
 }
 
-/// Starts or adopts this server's agent, relays its errors, and keeps its Node's labels and taints current.
+/// Starts or adopts this server's agent, relays its errors, and keeps its Node's labels, taints and condition current.
 async fn start_agent(
     flags: &ServerFlags,
     connection: String,
     context: Context,
+    reports: Reports,
     components: &mut JoinSet<Result<()>>,
 ) -> Result<()> {
     let node = &flags.node;
-    let agent_flags = AgentFlags { join: JoinFlags::default(), node: node.clone() };
-    let agent_context = node_process::AgentContext { log_level: flags.log_level.clone(), connection };
     node_process::stop_if_unregistered(&context.client, &node.name()?, &node.data_dir).await?;
 
     // The relay begins at the current end of the log, so it is set up before the agent can write.
     components.spawn_boxed(preflight::agent_log::relay(&node.data_dir, context.shutdown.clone()));
-    components.spawn_boxed(node_process::supervise(agent_flags, agent_context, context.shutdown.clone()));
+    let condition =
+        ServerCondition { context: context.clone(), node: node.name()?, data_dir: node.data_dir.clone() };
+    components.spawn_boxed(condition.run(reports.subscribe()));
+    components
+        .spawn_boxed(AgentProcess::new(flags, Some(connection)).supervise(reports, context.shutdown.clone()));
     components.spawn_boxed(node.registration.clone().apply(context, node.name()?, Writer::Server));
     Ok(())
 }

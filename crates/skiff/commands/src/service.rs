@@ -1,5 +1,5 @@
 //! What a long-running command does around its own work: it checks whose directory it was given, lowers its OOM score, and reports
-//! to systemd.
+//! to systemd or to its server.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use anyhow::Result;
 use data_dir::ownership::{KUBELET, other_program, refuse_foreign};
 use installer::openrc;
+use small_code::SpawnBoxedInSet;
+use tokio::task::JoinSet;
 
 use crate::cli::Command;
 
@@ -48,6 +50,13 @@ pub fn prepare(command: &Command) -> Result<Option<Service>> {
 /// Runs beside the command from its very start, so that no wait for the network or a quorum trips the watchdog.
 pub async fn accompany(service: Option<Service>) -> Infallible {
     let Some(service) = service else { return std::future::pending().await };
+
+    // In a task of its own, so that it goes on while the start waits for a slow disk.
+    let mut heartbeat = JoinSet::new();
+    if matches!(service, Service::Installed { role: "agent", .. }) && settings::supervised::is_supervised() {
+        heartbeat.spawn_boxed(crate::node_process::keep_beating());
+    }
+
     let refresh = async {
         let Service::Installed { role, data_dir } = service else { return };
         if openrc::is_running() && openrc::has_script("/".as_ref(), role) {

@@ -95,6 +95,8 @@ pub struct Config {
     pub network_problem: Option<tokio::sync::watch::Receiver<Option<String>>>,
     /// The self-test of the node, if it runs in this process.
     pub self_test: Option<crate::self_test_link::SelfTestLink>,
+    /// Is told if the container runtime keeps failing.
+    pub process_reports: supervisor::Reports,
     /// The directory of CNI plugins.
     pub cni_plugins: PathBuf,
     /// Another pod network installs its CNI configuration and plugins in the standard directories, and none is written.
@@ -213,6 +215,7 @@ impl Config {
             required_programs: Vec::new(),
             network_problem: None,
             self_test: None,
+            process_reports: Default::default(),
             cni_plugins: host::distribution::cni_plugins_dir(),
             external_cni: false,
             install_cni_config: false,

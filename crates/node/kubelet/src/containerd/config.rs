@@ -42,6 +42,7 @@ impl Layout {
             pid_file: self.pid_file(),
             log_file: self.log_file(),
             identifying_argument: self.config_file(),
+            leading_arguments: &["--config"],
         }
     }
 

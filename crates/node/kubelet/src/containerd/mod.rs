@@ -13,9 +13,9 @@ use cri::messages::{ImageSpec, ImageStatusRequest};
 use host::cgroup::Driver;
 use host::process::{Command, Daemon, Identity, LinuxRunner, Runner};
 use offload::PathExt;
-use tracing::warn;
 
 pub use config::{HostCapabilities, Layout};
+pub(crate) use networks::SandboxNetworks;
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::containerd_config::ContainerdAdditions;
@@ -101,39 +101,42 @@ impl Containerd {
         &self.layout
     }
 
-    /// Adopts the running containerd if its configuration is current, or starts one. Returns when it responds.
-    pub async fn ensure_running(&self) -> Result<Identity, DaemonError> {
-        let current = offload::fs::read_to_string(self.layout.config_file()).unwrap_or_default();
-        let desired = if self.keeps_configuration {
-            current.clone()
-        } else {
-            self.write_registry_hosts()?;
-            // A program that cannot be run is reported when it is started. The running containerd must not be stopped over it.
-            let has_bin_dirs = self.has_bin_dirs().await.unwrap_or_else(|_| current.contains("bin_dirs"));
-            let facts = HostCapabilities { has_bin_dirs, ..self.facts.clone() };
-            self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts())
-        };
-
-        // With the existing configuration, the containers are about to be stopped anyway.
-        let may_start = if self.keeps_configuration {
-            Ok(())
-        } else {
-            downgrade::refuse_harmful(&self.program, &self.layout).await
-        };
-        let is_current = |running: Identity| {
-            if let Err(error) = &may_start {
-                warn!(%error, "keeping the running containerd, with its configuration");
-                return true;
-            }
-            current == desired && (self.keeps_configuration || proxy::is_current(running.pid))
-        };
-        if let Some(running) = self.layout.daemon().adopt_or_stop(is_current).await? {
-            return Ok(running);
+    /// Whether the running containerd has the configuration of a new one. Fails if no new one may start.
+    pub(crate) async fn is_current(&self, running: Identity) -> Result<bool, DaemonError> {
+        if self.keeps_configuration {
+            return Ok(true);
         }
 
-        may_start?;
-        write_private(&self.layout.config_file(), desired.as_bytes())?;
-        self.start().await
+        let desired = self.prepare_configuration().await?;
+        Ok(self.current_configuration() == desired && proxy::is_current(running))
+    }
+
+    /// Writes the configuration, and returns how containerd is started.
+    pub(crate) async fn prepare_command(&self) -> Result<Daemon, DaemonError> {
+        // With the existing configuration, the containers are about to be stopped anyway.
+        if !self.keeps_configuration {
+            write_private(&self.layout.config_file(), self.prepare_configuration().await?.as_bytes())?;
+        }
+
+        Ok(Daemon::new(&self.program, self.layout.log_file())
+            .args(["--config".into(), self.layout.config_file().into_os_string()])
+            .args(["--log-level", "warn"]))
+    }
+
+    fn current_configuration(&self) -> String {
+        offload::fs::read_to_string(self.layout.config_file()).unwrap_or_default()
+    }
+
+    /// Writes the registries' files, which need no restart, and returns the main file.
+    async fn prepare_configuration(&self) -> Result<String, DaemonError> {
+        self.write_registry_hosts()?;
+        downgrade::refuse_harmful(&self.program, &self.layout).await?;
+
+        // A program that cannot be run is reported when it is started. The running containerd must not be stopped over it.
+        let has_bin_dirs =
+            self.has_bin_dirs().await.unwrap_or_else(|_| self.current_configuration().contains("bin_dirs"));
+        let facts = HostCapabilities { has_bin_dirs, ..self.facts.clone() };
+        Ok(self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts()))
     }
 
     /// Whether the program knows `bin_dirs`, which replaces `bin_dir` from containerd 2.1 on.
@@ -163,20 +166,8 @@ impl Containerd {
         Ok(())
     }
 
-    async fn start(&self) -> Result<Identity, DaemonError> {
-        // Listed while containerd is down, so that no sandbox is being created.
-        let networks = networks::SandboxNetworks::read(&self.layout)
-            .map_err(DaemonError::file(&self.layout.directory))?;
-
-        let command = Daemon::new(&self.program, self.layout.log_file())
-            .args(["--config".into(), self.layout.config_file().into_os_string()])
-            .args(["--log-level", "warn"]);
-        let identity = self.layout.daemon().start(command).await?;
-
-        if let Err(error) = networks.release_leaked(&cri::Client::new(&self.layout.socket)).await {
-            warn!(%error, "failed to clean up the network state of the previous containerd");
-        }
-        Ok(identity)
+    pub(crate) fn list_networks(&self) -> Result<SandboxNetworks, DaemonError> {
+        SandboxNetworks::read(&self.layout).map_err(DaemonError::file(&self.layout.directory))
     }
 
     pub(crate) fn image_loader(&self) -> ImageLoader {

@@ -22,7 +22,7 @@ use crate::runtime_daemon::DaemonError;
 const SHARED_NAMESPACES: &str = "/var/run/netns";
 
 /// What an earlier containerd may have leaked.
-pub(super) struct SandboxNetworks {
+pub(crate) struct SandboxNetworks {
     /// Namespaces without a process. A live sandbox has one.
     namespaces: Vec<PathBuf>,
     /// The IPAM plugin's allocation files, and their contents.
@@ -70,7 +70,7 @@ impl SandboxNetworks {
     }
 
     /// Removes the namespaces, and releases the addresses that belong to no sandbox.
-    pub(super) async fn release_leaked(self, client: &cri::Client) -> Result<(), DaemonError> {
+    pub(crate) async fn release_leaked(self, client: &cri::Client) -> Result<(), DaemonError> {
         for path in &self.namespaces {
             warn!(path = %path.display(), "removing a leaked network namespace");
             host::mount::unmount_under(&LinuxMounts, path).map_err(DaemonError::file(path))?;

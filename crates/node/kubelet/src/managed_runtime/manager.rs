@@ -1,15 +1,15 @@
 //! Runs the node's container runtime: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
 //! the archives in the images directory.
 
-use host::process::{Identity, LinuxRunner};
+use host::process::LinuxRunner;
+use supervisor::{Reports, State, Supervisor};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use transport::retry::Backoff;
 
 use super::ManagedRuntime;
 use crate::containerd::Containerd;
 use crate::events::EventRecorder;
-use crate::image_archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
+use crate::image_archives::{ArchiveImporter, ArchivedImages, ImageLoader, RECORD_FILE};
 use crate::network;
 use crate::paths::{Paths, cni_config_dir_in};
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -18,8 +18,10 @@ const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 
 pub(crate) struct RuntimeSupervisor {
     pub runtime: ManagedRuntime,
+    pub reports: Reports,
     pub events: EventRecorder,
     pub paths: Paths,
+    pub archived: ArchivedImages,
     pub pod_mtu: Option<u32>,
     /// Another pod network writes the CNI configuration.
     pub external_cni: bool,
@@ -33,22 +35,33 @@ pub(crate) struct RuntimeSupervisor {
 }
 
 impl RuntimeSupervisor {
-    pub async fn run(self, shutdown: CancellationToken) {
+    pub async fn run(self) {
         self.write_cni_config();
-        let running = self.start().await;
+
+        let process = self.runtime.process();
+        let supervisor = Supervisor::new(&process, &self.reports);
+        let state = supervisor.state();
+        let supervise = async {
+            let error = supervisor.keep_running().await;
+            tracing::error!(error = format!("{error:#}"), "no longer restarting the container runtime");
+        };
+        tokio::join!(supervise, self.serve_once_running(state), self.sync_cni_config());
+    }
+
+    async fn serve_once_running(&self, mut state: watch::Receiver<State>) {
+        if state.wait_for(|state| *state != State::Starting).await.is_ok() {
+            self.start_attempted.send_replace(true);
+        }
+        if state.wait_for(|state| matches!(state, State::Running(_))).await.is_err() {
+            return;
+        }
 
         let clean_up_leaks = async {
             if let ManagedRuntime::Containerd(containerd) = &self.runtime {
                 containerd.clean_up_leaks().await;
             }
         };
-        tokio::join!(
-            self.runtime.supervise(running, shutdown),
-            clean_up_leaks,
-            host::daemon_log::keep_rotating(self.runtime.daemon().log_file),
-            self.import_images(),
-            self.sync_cni_config()
-        );
+        tokio::join!(clean_up_leaks, self.import_images());
     }
 
     async fn import_images(&self) {
@@ -64,7 +77,7 @@ impl RuntimeSupervisor {
         // Beside the runtime's data, so that both are removed together.
         let record = Some(daemon.directory.join(RECORD_FILE));
         let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());
-        archives.run(&self.ready, &self.workers).await;
+        archives.run(&self.archived, &self.ready, &self.workers).await;
     }
 
     /// Keeps the CNI configuration up to date.
@@ -86,21 +99,6 @@ impl RuntimeSupervisor {
         let directory = cni_config_dir_in(&self.paths.data_dir);
         if let Err(error) = network::write(&directory, &pod_cidrs, self.pod_mtu, &addresses) {
             tracing::error!(%error, "failed to write the CNI configuration");
-        }
-    }
-
-    async fn start(&self) -> Identity {
-        let mut backoff = RETRY;
-        loop {
-            let started = self.runtime.ensure_running().await;
-            self.start_attempted.send_replace(true);
-            match started {
-                Ok(identity) => return identity,
-                Err(error) => {
-                    tracing::error!(%error, "failed to start {}; retrying", self.runtime.daemon().name)
-                }
-            }
-            backoff.wait().await;
         }
     }
 

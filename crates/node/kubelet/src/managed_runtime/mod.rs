@@ -2,15 +2,13 @@
 
 pub mod choice;
 pub(crate) mod manager;
+pub mod process;
 
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 use host::process::Identity;
 use offload::PathExt;
-use tokio_util::sync::CancellationToken;
-use tracing::warn;
-use transport::retry::Backoff;
 
 use crate::builtin_runtime::{self, BuiltinRuntime};
 use crate::config::{Config, RuntimeKind};
@@ -18,8 +16,6 @@ use crate::containerd::{Containerd, Layout};
 use crate::network;
 use crate::runtime_daemon::{DaemonError, RuntimeDaemon};
 use crate::standard_paths::cni::{self, CniDirectories};
-
-const RESTART_BACKOFF: Backoff = Backoff::from_millis(20, 30_000);
 
 /// A configured runtime, which may not be running.
 #[derive(Debug, Clone)]
@@ -132,41 +128,6 @@ impl ManagedRuntime {
                 let layout = containerd.layout();
                 layout.has_external_cni() || network::is_extended(&layout.cni_config)
             }
-        }
-    }
-
-    /// Adopts the running daemon if its configuration is current, or starts one. Returns when it responds.
-    pub async fn ensure_running(&self) -> Result<Identity, DaemonError> {
-        match self {
-            Self::Builtin(builtin) => builtin.ensure_running().await,
-            Self::Containerd(containerd) => containerd.ensure_running().await,
-        }
-    }
-
-    /// Restarts the daemon whenever it exits, until `shutdown`. It is then left running.
-    pub async fn supervise(&self, first: Identity, shutdown: CancellationToken) {
-        let name = self.daemon().name;
-        let mut running = first;
-        let mut backoff = RESTART_BACKOFF;
-        loop {
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                result = running.exited() => if let Err(error) = result {
-                    warn!(%error, pid = running.pid, "failed to watch the process of {name}");
-                },
-            }
-
-            warn!(pid = running.pid, "{name} exited; restarting it");
-            running = loop {
-                tokio::select! {
-                    () = shutdown.cancelled() => return,
-                    () = backoff.wait() => {}
-                }
-                match self.ensure_running().await {
-                    Ok(identity) => break identity,
-                    Err(error) => warn!(%error, "failed to start {name}; retrying"),
-                }
-            };
         }
     }
 }

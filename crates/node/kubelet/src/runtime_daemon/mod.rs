@@ -1,5 +1,4 @@
-//! The process of a container runtime that Skiff runs: finding, starting, restarting and stopping it. It outlives the
-//! kubelet, and its containers outlive it.
+//! The socket and the process of a container runtime that Skiff runs. It outlives the kubelet, and its containers outlive it.
 
 pub(crate) mod proxy;
 
@@ -8,19 +7,13 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use cri::messages::{StatusRequest, VersionRequest};
 use host::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity, ProcessError};
+use offload::PathExt;
 use tokio::net::UnixStream;
-use tokio::time::{Instant, sleep};
-use tracing::info;
 
-/// How long a runtime may take from its start to its first response.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long it may take to exit after SIGTERM.
+/// How long a runtime may take to exit after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often its socket is polled during startup.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// containerd writes to its database when it starts.
 const RESERVE_BYTES: u64 = 4 << 20;
 /// The limit of a Unix socket path, less the terminating zero and the `.ttrpc` that containerd appends.
@@ -37,21 +30,15 @@ pub enum DaemonError {
         /// The system's error.
         cause: io::Error,
     },
+    /// A record cannot be used.
+    #[error(transparent)]
+    Record(#[from] host::damage::FileError),
     /// The program could not be started, or an import failed.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// It exited, or did not respond in time.
-    #[error("{name} is not responding at {socket} ({reason}); see {log}")]
-    NotResponding {
-        /// The runtime.
-        name: &'static str,
-        /// Its socket.
-        socket: PathBuf,
-        /// Why we stopped waiting.
-        reason: String,
-        /// Its log file.
-        log: PathBuf,
-    },
+    /// Its process did not end.
+    #[error("failed to stop {0}: {1:#}")]
+    Stop(&'static str, anyhow::Error),
     /// It returned an error.
     #[error(transparent)]
     Cri(#[from] cri::Error),
@@ -88,6 +75,9 @@ pub(crate) fn socket_path(data_dir: &Path, directory: &Path, name: &str) -> Path
 
 /// Replaces a file that only root may read.
 pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> Result<(), DaemonError> {
+    if path.is_directory() {
+        offload::fs::remove_dir(path).map_err(DaemonError::file(path))?;
+    }
     host::files::write_atomic(path, bytes, 0o600).map_err(DaemonError::file(path))
 }
 
@@ -106,6 +96,8 @@ pub struct RuntimeDaemon {
     pub log_file: PathBuf,
     /// An argument that no other process that serves the socket would have.
     pub(crate) identifying_argument: PathBuf,
+    /// The arguments before that one.
+    pub(crate) leading_arguments: &'static [&'static str],
 }
 
 impl RuntimeDaemon {
@@ -130,84 +122,63 @@ impl RuntimeDaemon {
         }
 
         let recorded = Identity::read(&self.pid_file);
-        Ok(recorded.filter(|identity| identity.is_alive() && self.is_ours(identity)))
+        if let Some(recorded) = recorded.filter(|identity| identity.is_alive() && self.is_ours(identity)) {
+            return Ok(Some(recorded));
+        }
+
+        // Both files may be lost while it runs, and a second one would wait for its lock.
+        offload::in_place(|| {
+            let mut processes =
+                host::process::all().map_err(DaemonError::file(Path::new("/proc")))?.into_iter();
+            Ok(processes
+                .find(|process| supervisor::shares_network(*process) && self.is_started_by_skiff(process)))
+        })
     }
 
     fn is_ours(&self, process: &Identity) -> bool {
         process.arguments().iter().any(|argument| Path::new(argument) == self.identifying_argument)
     }
 
-    /// Returns the running process once it responds, if it `is_current`. An outdated one is stopped.
-    pub(crate) async fn adopt_or_stop(
-        &self,
-        is_current: impl FnOnce(Identity) -> bool,
-    ) -> Result<Option<Identity>, DaemonError> {
-        let Some(running) = self.find_running().await? else { return Ok(None) };
-        if !is_current(running) {
-            // Containers belong to their shims or monitors, and do not notice.
-            info!(pid = running.pid, "restarting {}, whose configuration has changed", self.name);
-            self.stop(running).await?;
-            return Ok(None);
-        }
-
-        info!(pid = running.pid, "adopted {}", self.name);
-        self.write_pid_file(running);
-        self.wait_ready(running).await?;
-        Ok(Some(running))
+    /// Stricter than [`Self::is_ours`], since a user's shell or editor may name the same path.
+    fn is_started_by_skiff(&self, process: &Identity) -> bool {
+        let arguments = process.arguments();
+        let Some([_program, leading @ .., next]) = arguments.get(..self.leading_arguments.len() + 2) else {
+            return false;
+        };
+        leading == self.leading_arguments && Path::new(next) == self.identifying_argument
     }
 
-    /// Starts `command` with the proxy variables, and returns when it responds.
-    pub(crate) async fn start(&self, mut command: Daemon) -> Result<Identity, DaemonError> {
+    /// Clears the way for a new process, whose start writes to the disk.
+    pub(crate) fn prepare_start(&self) -> Result<(), DaemonError> {
+        self.create_directories()?;
         let reserve = DiskReserve::new(&self.directory, RESERVE_BYTES);
         reserve.release_if_needed();
         reserve.fill();
 
-        self.remove_stale_socket()?;
+        self.remove_stale_socket()
+    }
+
+    /// Starts `command` with the proxy variables.
+    pub(crate) fn spawn(&self, mut command: Daemon) -> Result<Identity, DaemonError> {
         for (name, value) in proxy::desired_variables() {
             command = command.env(name, value);
         }
-        let identity = command.spawn()?;
 
+        let identity = command.spawn()?;
         self.write_pid_file(identity);
-        info!(pid = identity.pid, socket = %self.socket.display(), "started {}", self.name);
-        self.wait_ready(identity).await?;
         Ok(identity)
     }
 
     /// Stops the daemon; containers keep running.
     pub async fn stop(&self, running: Identity) -> Result<(), DaemonError> {
-        let fail = |cause| DaemonError::File { path: self.pid_file.clone(), cause };
-        running.terminate().map_err(fail)?;
-        if let Ok(result) = tokio::time::timeout(STOP_TIMEOUT, running.exited()).await {
-            return result.map_err(fail);
-        }
-
-        running.kill().map_err(fail)?;
-        running.exited().await.map_err(fail)
-    }
-
-    async fn wait_ready(&self, process: Identity) -> Result<(), DaemonError> {
-        let client = cri::Client::new(&self.socket);
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            let reason = match check_runtime_ready(&client).await {
-                Ok(()) => return Ok(()),
-                Err(error) => error.to_string(),
-            };
-
-            let gone = !process.is_alive();
-            if gone || Instant::now() >= deadline {
-                let reason = if gone { "it ended".to_owned() } else { reason };
-                let socket = self.socket.clone();
-                let log = self.log_file.clone();
-                return Err(DaemonError::NotResponding { name: self.name, socket, reason, log });
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        supervisor::stop(running, STOP_TIMEOUT).await.map_err(|error| DaemonError::Stop(self.name, error))
     }
 
     /// The file only matters until the daemon listens, so a full disk need not fail the start.
-    fn write_pid_file(&self, identity: Identity) {
+    pub(crate) fn write_pid_file(&self, identity: Identity) {
+        if Identity::read(&self.pid_file) == Some(identity) {
+            return;
+        }
         if let Err(error) = write_private(&self.pid_file, identity.to_string().as_bytes()) {
             tracing::warn!(%error, "failed to record the PID of {}", self.name);
         }
@@ -215,22 +186,10 @@ impl RuntimeDaemon {
 
     fn remove_stale_socket(&self) -> Result<(), DaemonError> {
         match offload::fs::symlink_metadata(&self.socket) {
-            Ok(found) if found.file_type().is_socket() => {
+            Ok(found) if found.file_type().is_socket() || found.is_file() => {
                 offload::fs::remove_file(&self.socket).map_err(DaemonError::file(&self.socket))
             }
             _ => Ok(()),
         }
-    }
-}
-
-/// Succeeds if the runtime reports `RuntimeReady`.
-async fn check_runtime_ready(client: &cri::Client) -> Result<(), cri::Error> {
-    client.version(VersionRequest::default()).await?;
-    let status = client.status(StatusRequest { verbose: false }).await?.status.unwrap_or_default();
-    let condition = status.conditions.into_iter().find(|condition| condition.r#type == "RuntimeReady");
-    match condition {
-        Some(condition) if condition.status => Ok(()),
-        Some(condition) => Err(cri::Error::Unavailable(condition.message)),
-        None => Err(cri::Error::Unavailable("no RuntimeReady condition".to_owned())),
     }
 }

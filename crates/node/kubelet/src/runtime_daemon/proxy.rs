@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStrExt as _;
 
+use host::process::Identity;
 use small_code::CollectBTree;
+use supervisor::Environment;
 
 const VARIABLES: [&str; 6] =
     ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"];
@@ -19,30 +20,11 @@ pub(crate) fn desired_variables() -> Variables {
 }
 
 /// Whether the process has the wanted variables; also true if its environment cannot be read.
-pub(crate) fn is_current(pid: i32) -> bool {
-    let environment = offload::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-    environment.is_empty() || parse_environ(&environment) == desired_variables()
-}
-
-fn parse_environ(environment: &[u8]) -> Variables {
-    collect_variables(|name| {
-        let mut entries = environment.split(|byte| *byte == 0);
-        let value = entries.find_map(|entry| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"="))?;
-        Some(OsStr::from_bytes(value).to_owned())
-    })
+pub(crate) fn is_current(process: Identity) -> bool {
+    let Ok(environment) = Environment::of(process) else { return true };
+    collect_variables(|name| environment.get(name).map(OsStr::to_owned)) == desired_variables()
 }
 
 fn collect_variables(value: impl Fn(&str) -> Option<OsString>) -> Variables {
     VARIABLES.into_iter().filter_map(|name| Some((name, value(name)?))).collect_btree()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_proxy_variables_are_compared() {
-        let found = parse_environ(b"PATH=/bin\0HTTP_PROXY_X=a\0HTTP_PROXY=http://p:1/?a=b\0no_proxy=\0");
-        assert_eq!(found, [("HTTP_PROXY", "http://p:1/?a=b".into()), ("no_proxy", "".into())].into());
-    }
 }

@@ -10,9 +10,15 @@ use std::time::Duration;
 use cri::messages::*;
 use host::process::LinuxRunner;
 use kubelet::containerd::Containerd;
+use kubelet::managed_runtime::ManagedRuntime;
+use supervisor::{Reports, State, Supervisor};
 use tokio_util::sync::CancellationToken;
 
 use crate::sandbox::{block_on, command, data_dir, isolated, run, write_cni_config};
+
+fn managed(containerd: &Containerd) -> ManagedRuntime {
+    ManagedRuntime::Containerd(containerd.clone())
+}
 
 #[test]
 fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
@@ -21,8 +27,8 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
             write_cni_config(&ours.layout().cni_config, &data.join("cni-addresses"));
-            let first = ours.ensure_running().await.expect("started");
-            let again = ours.ensure_running().await.expect("adopted");
+            let first = managed(&ours).ensure_running().await.expect("started");
+            let again = managed(&ours).ensure_running().await.expect("adopted");
             assert_eq!(first, again, "a second start adopts the first");
 
             let client = cri::Client::new(&ours.layout().socket);
@@ -33,15 +39,19 @@ fn a_sandbox_runs_in_our_own_containerd_and_outlives_it() {
             assert!(status.network.expect("an address").ip.starts_with("10.42.0."));
 
             let shutdown = CancellationToken::new();
-            let managed = kubelet::managed_runtime::ManagedRuntime::Containerd(ours.clone());
-            let supervisor = managed.supervise(first, shutdown.clone());
+            let runtime = managed(&ours);
+            let process = runtime.process();
+            let supervisor = Supervisor::new(&process, &Reports::default());
+            let mut state = supervisor.state();
+            let supervisor = shutdown.run_until_cancelled(supervisor.keep_running());
             let watch = async {
+                state.wait_for(|state| *state == State::Running(first)).await.expect("adopted");
                 first.kill().expect("killed");
                 first.exited().await.expect("gone");
                 let second = loop {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                     if client.version(VersionRequest::default()).await.is_ok() {
-                        break ours.ensure_running().await.expect("it answers");
+                        break managed(&ours).ensure_running().await.expect("it answers");
                     }
                 };
                 assert_ne!(first, second);
@@ -74,7 +84,7 @@ fn only_leaked_networks_are_released() {
             let addresses = ours.layout().ipam_dir();
             let namespaces = Path::new("/run/netns");
             write_cni_config(&ours.layout().cni_config, addresses.parent().expect("a folder"));
-            let running = ours.ensure_running().await.expect("started");
+            let running = managed(&ours).ensure_running().await.expect("started");
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
@@ -83,7 +93,7 @@ fn only_leaked_networks_are_released() {
             ours.layout().daemon().stop(running).await.expect("ended");
             std::fs::write(addresses.join("10.42.0.200"), "nobody\r\neth0").expect("an address");
             add_namespace("cni-lost", &add_address("10.42.0.200"));
-            ours.ensure_running().await.expect("started again");
+            managed(&ours).ensure_running().await.expect("started again");
             assert_eq!((names(&addresses), names(namespaces)), before);
             client.remove_pod_sandbox(RemovePodSandboxRequest { pod_sandbox_id: id }).await.expect("removed");
         });
@@ -116,7 +126,7 @@ fn only_abandoned_empty_namespaces_are_removed() {
 
             add_namespace(&empty, "true");
             std::fs::write(namespaces.join(&never_mounted), "").expect("a mount point");
-            ours.ensure_running().await.expect("started");
+            managed(&ours).ensure_running().await.expect("started");
             add_namespace(&new, "true");
             kept.insert(new.into());
 
@@ -174,7 +184,7 @@ fn only_leaked_shims_are_killed() {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
             write_cni_config(&ours.layout().cni_config, &data.join("cni-addresses"));
-            ours.ensure_running().await.expect("started");
+            managed(&ours).ensure_running().await.expect("started");
             let client = cri::Client::new(&ours.layout().socket);
             ours.ensure_pause_image(&client, &LinuxRunner).await.expect("imported");
             let id = run_sandbox(&client).await;
@@ -203,7 +213,7 @@ fn a_forgotten_container_that_never_started_is_killed() {
         block_on(async {
             let (_guard, data) = data_dir();
             let ours = Containerd::new(&data, "containerd".into(), "/usr/lib/cni".into()).expect("layout");
-            ours.ensure_running().await.expect("started");
+            managed(&ours).ensure_running().await.expect("started");
 
             let (forgotten, foreign) = ("a".repeat(64), "b".repeat(64));
             let bundles = [ours.layout().bundle(&forgotten), data.join(&foreign)];

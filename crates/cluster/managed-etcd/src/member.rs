@@ -5,10 +5,10 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use api_client::options::BaseContext;
-use host::process::Identity;
 use store::EtcdMember;
+use supervisor::{FailureKind, Reports, Supervisor};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use transport::retry::Backoff;
@@ -16,13 +16,11 @@ use transport::retry::Backoff;
 use crate::files::{MemberFiles, MemberRecord};
 use crate::joining::CATCH_UP_TIMEOUT;
 use crate::membership::Membership;
-use crate::plan::{Phase, REMOVED};
+use crate::process::{EtcdProcess, ProgramChoice};
 use crate::program::Programs;
 use crate::tuning::Tuning;
-use crate::version::Requirement;
-use crate::{defragmentation, exit, process};
+use crate::{account, defragmentation, exit, process};
 
-const RESTART_BACKOFF: Backoff = Backoff::from_millis(100, 10_000);
 const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
 /// How often a server logs that it is waiting for a quorum.
 const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(15);
@@ -40,7 +38,7 @@ const RECLAIM_BELOW_PERCENT: u64 = 80;
 const CA_WARNING_DAYS: i64 = 365;
 
 /// A server's member.
-pub struct Supervisor {
+pub struct Member {
     pub files: MemberFiles,
     pub programs: Programs,
     pub tuning: Tuning,
@@ -57,15 +55,10 @@ struct LearnerTimes {
     last_reached: Instant,
 }
 
-impl Supervisor {
-    /// The program is chosen for each start, since a package or `skiff etcd upgrade` may have replaced it.
-    async fn start(&self) -> Result<Identity> {
-        let program = if self.files.has_data() {
-            self.programs.for_member().await?
-        } else {
-            self.programs.for_new_member(Requirement::Any).await?
-        };
-        process::ensure_running(&self.files, &program, &self.tuning, &self.name, &self.record).await
+impl Member {
+    fn process<'a>(&'a self, program: ProgramChoice<'a>) -> EtcdProcess<'a> {
+        let Member { files, tuning, name, record, membership, .. } = self;
+        EtcdProcess { files, program, tuning, name, record, admin: &membership.admin }
     }
 
     /// Starts or adopts etcd, waits until it has a quorum, and returns the members.
@@ -81,21 +74,33 @@ impl Supervisor {
     }
 
     async fn start_and_wait(&self) -> Result<Vec<EtcdMember>> {
-        let running = self.start().await?;
-        let mut backoff = READY_BACKOFF;
-        let mut logged = Instant::now();
+        // Chosen here, so that a program that does not fit is refused even while another etcd runs.
+        let program = ProgramChoice::AtEachStart(&self.programs).choose(&self.files).await?;
+        let process = self.process(ProgramChoice::Fixed(&program));
+        let mut supervisor = Supervisor::new(&process, &Reports::default());
 
         loop {
-            let error = tokio::select! {
-                members = self.membership.admin.members() => match members {
-                    Ok(members) => return Ok(members),
-                    Err(error) => error,
-                },
-                exited = running.exited() => {
-                    exited?;
-                    self.refuse_if_removed()?;
-                    return Err(exit::error(&self.files));
-                }
+            let running = supervisor.adopt_or_start().await?;
+            let failure = tokio::select! {
+                members = self.wait_for_quorum() => return Ok(members),
+                failure = supervisor.wait_for_failure(running) => failure,
+            };
+
+            process.refuse_if_removed()?;
+            if !matches!(failure.kind, FailureKind::Hung { .. }) {
+                return Err(failure.into());
+            }
+            tracing::error!(error = %failure, "restarting etcd");
+        }
+    }
+
+    async fn wait_for_quorum(&self) -> Vec<EtcdMember> {
+        let mut backoff = READY_BACKOFF;
+        let mut logged = Instant::now();
+        loop {
+            let error = match self.membership.admin.members().await {
+                Ok(members) => return members,
+                Err(error) => error,
             };
 
             if logged.elapsed() > WAIT_LOG_INTERVAL {
@@ -106,35 +111,11 @@ impl Supervisor {
         }
     }
 
-    fn refuse_if_removed(&self) -> Result<()> {
-        if exit::was_removed(&self.files) {
-            self.files.save_record(&MemberRecord { phase: Phase::Removed, ..self.record.clone() })?;
-            bail!(REMOVED);
-        }
-        Ok(())
-    }
-
-    /// Restarts etcd whenever it exits. Fails once the member has been removed.
-    pub async fn keep_running(&self) -> Result<()> {
+    /// Restarts etcd whenever it exits or hangs. Fails once the member has been removed.
+    pub async fn keep_running(&self, reports: &Reports) -> Result<()> {
         let _reserved = process::reserve_ports(self.record.address, &self.tuning)?;
-        let mut backoff = RESTART_BACKOFF;
-        loop {
-            let error = match self.start().await {
-                Ok(running) => {
-                    running.exited().await?;
-                    exit::error(&self.files)
-                }
-                Err(error) => error,
-            };
-
-            self.refuse_if_removed()?;
-            if !self.files.has_data() {
-                bail!("etcd's data in {} is gone", self.files.member_path("data").display());
-            }
-
-            tracing::error!(error = format!("{error:#}"), "restarting etcd");
-            backoff.wait().await;
-        }
+        let process = self.process(ProgramChoice::AtEachStart(&self.programs));
+        Err(Supervisor::new(&process, reports).keep_running().await)
     }
 
     /// Keeps the member's certificates valid, forever. They can expire at any moment, when the clock is set.
@@ -143,6 +124,7 @@ impl Supervisor {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let issued = self.files.issue_certificates(self.record.address, false, base);
+            let issued = issued.and_then(|pki| account::copy_certificates(&self.files).map(|()| pki));
             match issued.map(|pki| pki.ca_days_left()) {
                 Ok(Some(days)) if days < warned_at_days => {
                     tracing::warn!(
@@ -168,10 +150,6 @@ impl Supervisor {
 
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            if let Err(error) = process::rotate_log(&self.files, host::daemon_log::MAX_BYTES) {
-                tracing::warn!(error = format!("{error:#}"), "failed to rotate etcd's log");
-            }
-
             if Instant::now() >= reclaim_at {
                 match self.membership.admin.reclaim_space(quota_bytes / 100 * RECLAIM_BELOW_PERCENT).await {
                     Ok(false) => {}

@@ -3,6 +3,7 @@
 //! A call into such a file system cannot be cancelled, and holds its thread. So a volume's path is probed before it is used, and
 //! a probe that hangs is not repeated. The pod gets an error, can be deleted, and starts once the path responds.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -28,6 +29,15 @@ pub(crate) struct PathProber {
 impl PathProber {
     /// Any result counts as a response. What is wrong with the path is reported by whatever uses it.
     pub async fn check_responds(&self, path: &Path) -> Result<(), NotResponding> {
+        self.run(path, host::files::query_server_of).await.map(drop)
+    }
+
+    /// Gives up on `work` if it hangs. A frozen file system still responds to a probe, and holds up only writes.
+    pub async fn run(
+        &self,
+        path: &Path,
+        work: fn(&Path) -> io::Result<()>,
+    ) -> Result<io::Result<()>, NotResponding> {
         let key = if self.probes.keys_in_use() < MAX_SEPARATE_PROBES {
             path.to_owned()
         } else {
@@ -39,13 +49,13 @@ impl PathProber {
             let path = path.to_owned();
             small_code::spawn_blocking(move || {
                 let _lock = lock;
-                host::files::query_server_of(&path)
+                work(&path)
             })
             .await
         };
 
         match tokio::time::timeout(TIMEOUT, probe).await {
-            Ok(_) => Ok(()),
+            Ok(finished) => Ok(finished.unwrap_or_else(|panic| Err(io::Error::other(panic)))),
             Err(_) => Err(NotResponding { path: path.to_owned() }),
         }
     }

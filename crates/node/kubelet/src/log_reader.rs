@@ -4,12 +4,13 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::io::{self, SeekFrom};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
+use host::notify::Watch;
 use jiff::Timestamp;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
@@ -284,19 +285,37 @@ impl LogSource {
     }
 }
 
+/// A log that is open for reading.
+pub(crate) struct LogFile {
+    path: PathBuf,
+    file: File,
+    /// Set if the log is followed.
+    watch: Option<Watch>,
+}
+
+impl LogFile {
+    pub async fn open(path: &Path, options: &LogOptions) -> io::Result<Self> {
+        // With Docker the path is a link, and the file is rotated in the directory that it leads to.
+        let path = tokio::fs::canonicalize(path).await?;
+        if tokio::fs::metadata(&path).await?.is_dir() {
+            return Err(io::ErrorKind::IsADirectory.into());
+        }
+
+        let watch = if options.follow { Some(Watch::of_log(&path)?) } else { None };
+        let file = File::open(&path).await?;
+        Ok(Self { path, file, watch })
+    }
+}
+
 /// Sends a log, until its end or until the receiver is dropped. Without `follow`, lines written meanwhile are not sent.
 /// Errors: the file cannot be read.
 pub(crate) async fn send(
-    path: &Path,
+    log: LogFile,
     options: &LogOptions,
     mut source: LogSource,
     out: &mpsc::Sender<Result<Bytes, io::Error>>,
 ) -> io::Result<()> {
-    // With Docker the path is a link, and the file is rotated in the directory that it leads to.
-    let path = &tokio::fs::canonicalize(path).await?;
-    let mut watch = if options.follow { Some(host::notify::Watch::of_log(path)?) } else { None };
-
-    let mut file = File::open(path).await?;
+    let LogFile { ref path, mut file, mut watch } = log;
     let end = file.metadata().await?.len();
     let from = match options.tail {
         Some(count) => tail_offset(&mut file, end, count).await?,
@@ -319,7 +338,7 @@ pub(crate) async fn send(
             if reader.drain(out).await? == Drained::NoMoreWanted {
                 return Ok(());
             }
-            watch = Some(host::notify::Watch::of_log(path)?);
+            watch = Some(Watch::of_log(path)?);
             reader.file = File::open(path).await?;
             continue;
         }
@@ -441,7 +460,14 @@ mod tests {
         let options = LogOptions::parse(query, now).expect("a query");
         let (_sender, observed) = watch::channel(Arc::default());
         let (out, mut parts) = mpsc::channel(16);
-        send(&path, &options, LogSource { id: "c".into(), observed }, &out).await.expect("read");
+        send(
+            LogFile::open(&path, &options).await.expect("opened"),
+            &options,
+            LogSource { id: "c".into(), observed },
+            &out,
+        )
+        .await
+        .expect("read");
         drop(out);
         let mut text = Vec::new();
         while let Some(part) = parts.recv().await {
@@ -492,7 +518,14 @@ mod tests {
             let (out, mut parts) = mpsc::channel(1);
             let options = LogOptions { tail, ..LogOptions::default() };
             let reading = async {
-                send(&path, &options, LogSource { id: "c".into(), observed }, &out).await.expect("read");
+                send(
+                    LogFile::open(&path, &options).await.expect("opened"),
+                    &options,
+                    LogSource { id: "c".into(), observed },
+                    &out,
+                )
+                .await
+                .expect("read");
                 drop(out);
             };
             let receiving = async {
@@ -540,7 +573,7 @@ mod tests {
         let (out, mut parts) = mpsc::channel(1);
         let options = LogOptions { follow: true, ..LogOptions::default() };
         let source = LogSource { id: "c".into(), observed };
-        let reading = send(&path, &options, source, &out);
+        let reading = send(LogFile::open(&path, &options).await.expect("opened"), &options, source, &out);
         let writing = async {
             assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "one\n");
             let more = "2026-01-01T00:00:00Z stdout F one\n2026-01-01T00:00:01Z stdout F two\n";
@@ -571,7 +604,12 @@ mod tests {
         let (sender, observed) = watch::channel(Arc::new(running));
         let (out, mut parts) = mpsc::channel(1);
         let options = LogOptions { follow: true, ..LogOptions::default() };
-        let reading = send(&link, &options, LogSource { id: "c".into(), observed }, &out);
+        let reading = send(
+            LogFile::open(&link, &options).await.expect("opened"),
+            &options,
+            LogSource { id: "c".into(), observed },
+            &out,
+        );
         let writing = async {
             assert_eq!(parts.recv().await.expect("a part").expect("bytes"), "first\n");
             std::fs::rename(&real, real.with_extension("log.1")).expect("moved");

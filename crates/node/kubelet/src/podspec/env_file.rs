@@ -1,6 +1,8 @@
 //! The format of the files that `fileKeyRef` reads: `NAME='value'` lines, a subset of the POSIX shell's syntax.
 
 const BLANKS: [char; 3] = [' ', '\t', '\r'];
+const ONLY_CARRIAGE_RETURNS: &str =
+    "lines end with a carriage return (CR) alone; save the file with LF or CRLF line ends";
 
 /// Names a line but never quotes it: the file may hold secrets.
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +26,8 @@ pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, Sy
         if !rest.starts_with('#') {
             let Assignment { name, value, after } = parse_assignment(rest).map_err(|reason| {
                 let line = text[..text.len() - rest.len()].matches('\n').count() + 1;
-                SyntaxError { line, reason }
+                let has_lone_return = first_line(rest).trim_end().contains('\r');
+                SyntaxError { line, reason: if has_lone_return { ONLY_CARRIAGE_RETURNS } else { reason } }
             })?;
             if name == key {
                 return Ok(Some(value));
@@ -32,6 +35,12 @@ pub(super) fn lookup<'a>(text: &'a str, key: &str) -> Result<Option<&'a str>, Sy
             rest = after;
         }
         rest = rest[first_line(rest).len()..].trim_start();
+    }
+
+    // As in a shell, such a file is one line, so that its first comment hides all the rest.
+    let content = text.trim();
+    if content.contains('\r') && !content.contains('\n') {
+        return Err(SyntaxError { line: 1, reason: ONLY_CARRIAGE_RETURNS });
     }
     Ok(None)
 }
@@ -70,6 +79,14 @@ fn parse_assignment(text: &str) -> Result<Assignment<'_>, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn carriage_returns_alone_are_named_as_the_cause() {
+        for text in ["# note\rK='1'\r", "A='1'\rK='1'\r", "A=1\rK=1\r", "A='1' # note\rK='1'\r"] {
+            assert_eq!(lookup(text, "K").expect_err(text).reason, ONLY_CARRIAGE_RETURNS);
+        }
+        assert_eq!(lookup("A='1'\r\n", "K").expect("well-formed"), None);
+    }
 
     #[test]
     fn values_are_literal_and_errors_do_not_quote_them() {

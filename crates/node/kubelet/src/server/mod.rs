@@ -12,7 +12,7 @@ pub(crate) mod streams;
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
 use crate::lifecycle::reported_status;
-use crate::log_reader::{self, LogOptions, LogSource};
+use crate::log_reader::{self, LogFile, LogOptions, LogSource};
 use crate::pod::{find_container, is_mirror, is_terminal};
 use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
@@ -278,7 +278,7 @@ async fn route_request(server: &ServerState, path: &[&str], request: Request<Inc
 
 type ErrorResponse = (StatusCode, String);
 
-fn serve_container_log(
+async fn serve_container_log(
     server: &ServerState,
     namespace: &str,
     pod_name: &str,
@@ -298,12 +298,16 @@ fn serve_container_log(
         ));
     }
     let (path, log_source) = find_log(server, &pod, container, options.previous).map_err(bad_request)?;
+    // Before the status is sent: after it, a failure can only abort the response.
+    let log =
+        LogFile::open(&path, &options).await.map_err(|error| unreadable_log(&path, container, &error))?;
 
     let (sender, receiver) = mpsc::channel::<io::Result<Bytes>>(4);
     let shutdown = server.context.shutdown.clone();
     server.context.tasks.spawn_isolated(async move {
-        let sending = log_reader::send(&path, &options, log_source, &sender);
+        let sending = log_reader::send(log, &options, log_source, &sender);
         if let Some(Err(error)) = shutdown.run_until_cancelled(sending).await {
+            tracing::warn!(%error, log = %path.display(), "failed to read a container log");
             let message = format!("failed to read the log: {error}");
             // Abort the response, so that the client does not take it for complete.
             if sender.send(Err(io::Error::other(message))).await.is_err() {
@@ -319,6 +323,20 @@ fn serve_container_log(
     let mut response = text_response(StatusCode::OK, "");
     *response.body_mut() = BodyExt::boxed_unsync(StreamBody::new(frames));
     Ok(response)
+}
+
+fn unreadable_log(path: &Path, container: &str, error: &io::Error) -> ErrorResponse {
+    let path = path.display();
+    // Not 404, which clients take to mean that the pod is gone.
+    if error.kind() == io::ErrorKind::NotFound {
+        let message =
+            format!("the log of container {container:?} is gone from the node: {path}: no such file");
+        return (StatusCode::BAD_REQUEST, message);
+    }
+    (
+        StatusCode::INTERNAL_SERVER_ERROR,
+        format!("failed to open the log of container {container:?} at {path}: {error}"),
+    )
 }
 
 fn find_log(

@@ -83,7 +83,7 @@ pub(super) async fn serve(
             json_response(&sockets.map_err(|error| (StatusCode::BAD_REQUEST, format!("{error:#}")))?)
         }
         Page::ContainerLogs { namespace, pod, container } => {
-            super::serve_container_log(server, namespace, pod, container, query)
+            super::serve_container_log(server, namespace, pod, container, query).await
         }
         Page::Health(part) => {
             Ok(run_health_checks(*part, is_verbose(query), server.last_status_time.borrow().elapsed()))

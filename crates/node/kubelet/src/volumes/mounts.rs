@@ -154,6 +154,13 @@ impl VolumeManager {
         }
 
         if let Some(inner_path) = inner_path {
+            // Another file system may be mounted below the volume.
+            if may_hang {
+                self.path_prober
+                    .check_responds(&path.join(&inner_path))
+                    .await
+                    .map_err(ConfigError::caused_by)?;
+            }
             host_path::require_if_device(&path.join(&inner_path)).map_err(ConfigError::caused_by)?;
             let mount_point = pod_dir.join("volume-subpaths").join(&volume_mount.name).join(&container.name);
             path = self.bind_sub_path(path, &inner_path, mount_point.join(position.to_string())).await?;

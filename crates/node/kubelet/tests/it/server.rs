@@ -148,6 +148,13 @@ fn logs_are_served_to_the_api_server_only() {
             let previous = format!("{LOG}?previous=true&tailLines=1");
             let (code, body) = send_request(connect(10250, &authority, good()).await, "GET", &previous).await;
             assert_eq!((code, body.as_str()), (200, "bye\n"));
+
+            let uid = machine.api.get(&path).expect("it is there")["metadata"]["uid"].clone();
+            let file = format!("agent/pod-logs/default_app_{}/main/0.log", uid.as_str().expect("text"));
+            std::fs::remove_file(data.join(&file)).expect("removed");
+            let (code, body) = send_request(connect(10250, &authority, good()).await, "GET", &previous).await;
+            assert!(code == 400 && body.contains("is gone") && body.contains(&file), "{code} {body}");
+
             machine.api.delete_pod(&path, 1);
             machine.gone(&path).await;
             machine.end().await;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use host::cgroup::Driver;
+use host::damage::FileError;
 use offload::PathExt;
 use offload::fs::File;
 use small_code::SpawnBoxedInSet;
@@ -109,7 +110,7 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
 
     let layout = Layout::new(root.real_path()?);
     for directory in [layout.sandboxes(), layout.containers(), layout.programs(), layout.execs()] {
-        host::files::create_dir(&directory, 0o700)?;
+        host::files::create_dir(&directory, 0o700).map_err(FileError::access(&directory))?;
     }
 
     // In memory, so that exec probes neither wear the disk nor fail when it is full.
@@ -128,11 +129,11 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
 }
 
 /// An unchanged program is left alone: its processes keep sharing its pages, and a full disk does not prevent a start.
-fn install(path: &Path, program: &[u8]) -> std::io::Result<()> {
+fn install(path: &Path, program: &[u8]) -> Result<(), FileError> {
     if offload::fs::read(path).is_ok_and(|installed| installed == program) {
         return Ok(());
     }
-    host::files::write_atomic(path, program, 0o755)
+    host::files::write_atomic(path, program, 0o755).map_err(FileError::access(path))
 }
 
 fn listen(socket: &Path) -> Result<UnixListener> {

@@ -4,7 +4,7 @@
 //! everything else is in a directory for each of them. Modules by layer, with imports pointing down:
 //!
 //! - assembly: `daemon`, `service`, `recovery`, `cni_plugin`
-//! - operations: `sandboxes`, `containers`, `streams`, `stats`, `status`
+//! - operations: `sandboxes`, `containers`, `lost_records`, `streams`, `stats`, `status`
 //! - shared state: `runtime`, `state`
 //! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`, `named_netns`
 //! - formats: `records`, `signals`, `error`
@@ -14,6 +14,7 @@ mod containers;
 mod daemon;
 mod error;
 mod handlers;
+mod lost_records;
 mod monitor;
 mod named_netns;
 mod node;

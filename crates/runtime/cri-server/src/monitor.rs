@@ -6,6 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use host::containers::protocol::{self, Frame, Status, kind};
+use host::damage::FileError;
 use offload::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -33,7 +34,7 @@ impl Connection {
     /// Connects to the monitor of the container in `directory`; `None` if none is running.
     pub async fn open(directory: &Path) -> Result<Option<Self>> {
         // The real path may be too long for a socket address.
-        let directory = File::open(directory)?;
+        let directory = File::open(directory).map_err(FileError::access(directory))?;
         let path = format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), protocol::SOCKET_FILE);
         match UnixStream::connect(path).await {
             Ok(socket) => Ok(Some(Self::new(socket))),
@@ -114,9 +115,10 @@ pub async fn request(directory: &Path, kind: u8, payload: &[u8]) -> Result<Deliv
 
 /// What a monitor last saved; `None` if the container was never started.
 pub fn saved_status(directory: &Path) -> Result<Option<Status>> {
-    match offload::fs::read(directory.join(protocol::STATUS_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+    match host::damage::read(&directory.join(protocol::STATUS_FILE)) {
         // A power cut can leave the file empty.
-        bytes => Ok(Some(Status::decode(&bytes?).unwrap_or_default())),
+        Ok(bytes) => Ok(bytes.map(|bytes| Status::decode(&bytes).unwrap_or_default())),
+        Err(FileError::Damaged { .. }) => Ok(Some(Status::default())),
+        Err(error) => Err(error.into()),
     }
 }

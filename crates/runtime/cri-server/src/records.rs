@@ -1,6 +1,7 @@
 //! The runtime's directory, and the record of each sandbox and container in it: a line with the format, then protobuf.
+//!
+//! The last field is a checksum, which earlier releases neither write nor read.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -8,10 +9,15 @@ use cri::messages::{
     ContainerConfig, LinuxContainerUser, LinuxSandboxSecurityContext, NamespaceMode, NamespaceOption,
     PodSandboxConfig, UserNamespace,
 };
+use host::damage::{self, Damage, FileError, spare};
 use host::process::Identity;
 
 const RECORD_FILE: &str = "record";
 const HEADER: &[u8] = b"skiff runtime record 1\n";
+/// The header without its number.
+const HEADER_START: &[u8] = b"skiff runtime record ";
+/// The key of field 1000 as a `fixed32`.
+const CHECKSUM_KEY: &[u8] = &[0xc5, 0x3e];
 
 /// Names in a sandbox's directory.
 pub const NETWORK_NAMESPACE: &str = "netns";
@@ -25,6 +31,10 @@ pub struct Layout {
 impl Layout {
     pub fn new(root: PathBuf) -> Self {
         Self { root }
+    }
+
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     pub fn images(&self) -> PathBuf {
@@ -171,29 +181,97 @@ impl ContainerRecord {
     }
 }
 
+/// The record of a sandbox or a container.
+pub trait Record: prost::Message + Default {
+    fn id(&self) -> &str;
+}
+
+impl Record for SandboxRecord {
+    fn id(&self) -> &str {
+        &self.instance.id
+    }
+}
+
+impl Record for ContainerRecord {
+    fn id(&self) -> &str {
+        &self.instance.id
+    }
+}
+
 pub fn write(directory: &Path, record: &impl prost::Message) -> Result<()> {
     let path = directory.join(RECORD_FILE);
-    host::files::write_atomic(&path, &[HEADER, &record.encode_to_vec()].concat(), 0o600)
+    spare::write(&path, &frame(&record.encode_to_vec()))
         .with_context(|| format!("failed to write {}", path.display()))
 }
 
-/// `None` if the directory's creation or removal was interrupted.
-pub fn read<R: prost::Message + Default>(directory: &Path) -> Result<Option<R>> {
-    let bytes = match offload::fs::read(directory.join(RECORD_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => bytes?,
+fn frame(message: &[u8]) -> Vec<u8> {
+    [HEADER, message, CHECKSUM_KEY, &damage::checksum(message).to_le_bytes()].concat()
+}
+
+/// `None` if the record is lost, or the directory's creation or removal was interrupted.
+pub fn read<R: Record>(layout: &Layout, directory: &Path) -> Result<Option<R>, FileError> {
+    let decode = |path: &Path, bytes: &[u8]| {
+        let record = R::decode(unframe(path, bytes)?).map_err(|error| FileError::invalid(path, error))?;
+        if directory.ends_with(record.id()) && !record.id().is_empty() {
+            Ok(record)
+        } else {
+            Err(FileError::invalid(path, "it has another ID than its directory"))
+        }
     };
-    let message = bytes.strip_prefix(HEADER).context("it is damaged, or from a later version of Skiff")?;
-    Ok(Some(R::decode(message)?))
+    let read = spare::read_and_mend(&directory.join(RECORD_FILE), &decode, &layout.root);
+    damage::or_set_aside(read, &layout.root)
+}
+
+fn unframe<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a [u8], FileError> {
+    let Some(message) = bytes.strip_prefix(HEADER) else {
+        return Err(match format_in_header(bytes) {
+            Some(found @ 2..) => FileError::NewerFormat { path: path.to_owned(), found },
+            _ => FileError::invalid(path, "it has no header"),
+        });
+    };
+
+    if let Some((rest, checksum)) = message.split_last_chunk()
+        && let Some(covered) = rest.strip_suffix(CHECKSUM_KEY)
+        && damage::checksum(covered) != u32::from_le_bytes(*checksum)
+    {
+        return Err(Damage::Checksum.at(path));
+    }
+    Ok(message)
+}
+
+fn format_in_header(bytes: &[u8]) -> Option<u64> {
+    let number = bytes.strip_prefix(HEADER_START)?.split(|byte| *byte == b'\n').next()?;
+    str::from_utf8(number).ok()?.parse().ok()
 }
 
 /// Removes the directory of a sandbox or container, with its mounts. The record goes first, so that what an interrupted
 /// removal leaves is not taken for a container that has yet to start.
 pub fn remove_directory(directory: &Path) -> Result<()> {
-    match offload::fs::remove_file(directory.join(RECORD_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        removed => removed?,
+    host::remove::remove_tree(&directory.join(RECORD_FILE))
+        .and_then(|()| host::mount::unmount_under(&host::mount::LinuxMounts, directory))
+        .and_then(|()| host::remove::remove_tree(directory))
+        .with_context(|| format!("failed to remove {}", directory.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_newer_record_is_refused_and_not_replaced_by_its_copy() {
+        let root = tempfile::tempdir().expect("a directory");
+        let layout = Layout::new(root.path().to_owned());
+        let directory = root.path().join("a");
+        let instance = Instance { id: "a".to_owned(), ..Instance::default() };
+        let record = SandboxRecord { instance, ..SandboxRecord::default() };
+        std::fs::create_dir(&directory).expect("a directory");
+        write(&directory, &record).expect("written");
+        assert_eq!(read(&layout, &directory).expect("intact"), Some(record));
+
+        std::fs::write(directory.join(RECORD_FILE), "skiff runtime record 2\n").expect("written");
+        assert!(matches!(
+            read::<SandboxRecord>(&layout, &directory),
+            Err(FileError::NewerFormat { found: 2, .. })
+        ));
     }
-    host::mount::unmount_under(&host::mount::LinuxMounts, directory)?;
-    host::remove::remove_tree(directory).with_context(|| format!("failed to remove {}", directory.display()))
 }

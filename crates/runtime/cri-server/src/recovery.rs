@@ -5,29 +5,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use cri::messages::{ContainerEventType, ContainerState};
+use host::damage::{self, Damage, FileError};
+use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::monitor::{self, Connection};
-use crate::records::{self, ContainerRecord, NETWORK_NAMESPACE, SandboxRecord};
+use crate::records::{self, ContainerRecord, NETWORK_NAMESPACE, Record, SandboxRecord};
 use crate::runtime::Runtime;
 use crate::state::{Container, Sandbox};
-use crate::{containers, named_netns, sandboxes};
+use crate::{containers, lost_records, named_netns, sandboxes};
 
 /// How long a monitor may take to report. One that is still starting its container goes on in the background.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
     named_netns::prepare_directory();
-    for (directory, record) in read_all(&runtime.layout.sandboxes())? {
+    for (directory, record) in read_all(runtime, &runtime.layout.sandboxes()).await? {
         recover_sandbox(runtime, record, directory).await;
     }
 
     let mut awaited = Vec::new();
-    for (directory, record) in read_all::<ContainerRecord>(&runtime.layout.containers())? {
-        let container = Arc::new(Container::new(record, directory, &runtime.images));
+    for (directory, record) in read_all::<ContainerRecord>(runtime, &runtime.layout.containers()).await? {
+        if runtime.sandboxes.get(&record.sandbox_id).is_err() {
+            give_up(runtime, &directory).await;
+            continue;
+        }
+
+        let layers = runtime.images.recover_layers(&record.layers);
+        let container = Arc::new(Container::new(record, directory, layers));
         runtime.containers.insert(container.id(), container.record.name(), container.clone());
 
         // In this order: a monitor that exits in between has saved its status.
@@ -53,28 +61,32 @@ pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
     Ok(())
 }
 
-/// An unreadable record stops the start: its container may be running, and would be started a second time.
-fn read_all<R: prost::Message + Default>(parent: &Path) -> Result<Vec<(PathBuf, R)>> {
-    let mut found = Vec::new();
-    for entry in offload::fs::read_dir(parent)? {
-        let directory = entry?.path();
-        let record = records::read(&directory).with_context(|| {
-            format!(
-                "failed to read {}/record; remove that file to give up its container",
-                directory.display()
-            )
-        })?;
+/// A record that is inaccessible or of a newer format stops the start: its container may be running, and need not be lost.
+async fn read_all<R: Record>(runtime: &Runtime, parent: &Path) -> Result<Vec<(PathBuf, R)>, FileError> {
+    let entries = offload::fs::read_dir(parent).and_then(Iterator::collect::<Result<Vec<_>, _>>);
 
-        if let Some(record) = record {
+    let mut found = Vec::new();
+    for entry in entries.map_err(FileError::access(parent))? {
+        let directory = entry.path();
+        if directory.is_regular_file() {
+            damage::set_aside(&directory, &Damage::IsNoDirectory, runtime.layout.root())?;
+        } else if let Some(record) = records::read(&runtime.layout, &directory)? {
             found.push((directory, record));
-        } else if let Err(error) = records::remove_directory(&directory) {
-            tracing::warn!(
-                error = format!("{error:#}"),
-                "failed to remove an incomplete sandbox or container"
-            );
+        } else {
+            give_up(runtime, &directory).await;
         }
     }
     Ok(found)
+}
+
+async fn give_up(runtime: &Runtime, directory: &Path) {
+    if let Err(error) = lost_records::give_up(runtime, directory).await {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            directory = %directory.display(),
+            "failed to remove an incomplete sandbox or container"
+        );
+    }
 }
 
 async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, directory: PathBuf) {
@@ -91,7 +103,7 @@ async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, director
         && record.has_own_network()
         && let Err(error) = runtime.network.restore(&sandboxes::attachment(&record, &directory, &netns)).await
     {
-        tracing::warn!(id = record.instance.id, %error, "failed to restore a sandbox's host ports");
+        tracing::warn!(id = record.instance.id, %error, "failed to restore a sandbox's host ports and addresses");
     }
 
     let sandbox = Arc::new(Sandbox::new(record, directory));

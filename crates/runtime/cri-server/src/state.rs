@@ -177,14 +177,14 @@ pub struct Container {
     pub stop_signal_sent: tokio::sync::OnceCell<()>,
     /// A permit for each hook or probe that has returned while its children keep its output open.
     pub background_execs: Arc<tokio::sync::Semaphore>,
-    _layers: image_store::Layers,
+    pub layers: image_store::Layers,
 }
 
 impl Container {
-    pub fn new(record: ContainerRecord, directory: PathBuf, images: &image_store::Store) -> Self {
+    pub fn new(record: ContainerRecord, directory: PathBuf, layers: image_store::Layers) -> Self {
         let resources = record.config.linux.as_ref().and_then(|linux| linux.resources.clone());
         Self {
-            _layers: images.retain_layers(&record.layers),
+            layers,
             record,
             directory,
             operation: Arc::default(),

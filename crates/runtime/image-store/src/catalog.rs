@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use host::damage::{Damage, FileError, spare};
 use host::disk_usage::DiskUsage;
 use offload::{IoMutex, Mutex};
 use small_code::{CollectBTree, StableSort};
@@ -14,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::digest::{self, Digest};
 use crate::error::{AtPath, Error, Result, check_limit};
+use crate::layer_checksum;
 use crate::manifest::ImageConfig;
 use crate::records::{self, ImageRecord, LayerRecord, Layout};
 use crate::reference::Reference;
@@ -22,6 +24,8 @@ use crate::reference::Reference;
 pub const RESUME_PERIOD: Duration = Duration::from_secs(3600);
 const MAX_SOURCES: usize = 16;
 const MAX_NAMES: usize = 4096;
+/// After a verification a layer rests for this many times as long, so a pod that keeps crashing costs the disk little.
+const VERIFICATION_REST: u32 = 1000;
 
 pub struct Catalog {
     pub layout: Layout,
@@ -38,8 +42,8 @@ pub struct Catalog {
 #[derive(Default)]
 struct State {
     images: BTreeMap<Digest, Arc<ImageRecord>>,
-    /// By chain ID.
-    layers: BTreeMap<Digest, Layer>,
+    /// By number.
+    layers: BTreeMap<u64, Layer>,
 }
 
 struct Layer {
@@ -48,24 +52,37 @@ struct Layer {
     user_count: usize,
     /// Set until it first belongs to an image or a container.
     keep_until: Option<Instant>,
+    /// When it may be verified again.
+    verify_after: Instant,
 }
 
 impl Layer {
     fn new(record: LayerRecord) -> Self {
-        Layer { record, user_count: 0, keep_until: Some(Instant::now() + RESUME_PERIOD) }
+        let now = Instant::now();
+        Layer { record, user_count: 0, keep_until: Some(now + RESUME_PERIOD), verify_after: now }
     }
 }
 
 impl State {
-    fn insert_layer(&mut self, record: LayerRecord) -> Option<Layer> {
-        self.layers.insert(record.chain_id.clone(), Layer::new(record))
+    /// There is at most one.
+    fn intact_layer(&mut self, chain_id: &Digest) -> Option<&mut Layer> {
+        self.layers.values_mut().find(|layer| layer.record.chain_id == *chain_id && !layer.record.is_damaged)
+    }
+
+    fn remove_image(&mut self, image: &ImageRecord) {
+        self.images.remove(&image.id);
+        for chain_id in &image.layers {
+            if let Some(layer) = self.intact_layer(chain_id) {
+                layer.user_count -= 1;
+            }
+        }
     }
 
     /// Returns the other images that lost a name to this one.
     fn insert_image(&mut self, image: ImageRecord) -> Vec<Arc<ImageRecord>> {
         if self.images.remove(&image.id).is_none() {
             for chain_id in &image.layers {
-                if let Some(layer) = self.layers.get_mut(chain_id) {
+                if let Some(layer) = self.intact_layer(chain_id) {
                     layer.user_count += 1;
                     layer.keep_until = None;
                 }
@@ -108,13 +125,12 @@ impl State {
 }
 
 /// Version 0.2.0 recorded no user unless its key was spelled `User`, and the kubelet would run such an image as root.
-fn restore_user(layout: &Layout, image: &mut ImageRecord) {
+fn restore_user(image: &mut ImageRecord, config: Vec<u8>) {
     if !image.user.is_empty() {
         return;
     }
 
-    let path = layout.image_config(&image.id);
-    match offload::fs::read(&path).at_path(&path).and_then(ImageConfig::parse) {
+    match ImageConfig::parse(config) {
         Ok(config) => image.user = config.defaults.user,
         // No container can be created from it either.
         Err(error) => {
@@ -130,26 +146,29 @@ fn restore_user(layout: &Layout, image: &mut ImageRecord) {
 impl Catalog {
     pub fn load(layout: Layout) -> Result<Catalog> {
         let mut state = State::default();
-        let mut layers: Vec<LayerRecord> = records::recover_records(&layout.layers)?;
+        let mut layers = layout.recover_layers()?;
         layers.stable_sort_by_key(|layer| layer.number);
         for layer in layers {
-            // A layer is unpacked again only after its deletion was decided.
-            if let Some(older) = state.insert_layer(layer) {
-                records::remove_with_record(&layout.layer_directory(older.record.number))?;
+            // A layer is unpacked again only after its deletion was decided, or its damage could not be recorded.
+            if !layer.is_damaged
+                && let Some(older) = state.intact_layer(&layer.chain_id)
+            {
+                older.record.is_damaged = true;
             }
+            state.layers.insert(layer.number, Layer::new(layer));
         }
 
-        let mut images: Vec<ImageRecord> = records::recover_records(&layout.images)?;
+        let mut images = Vec::new();
+        layout.recover_images(&mut |mut image, config| {
+            restore_user(&mut image, config);
+            images.push(image);
+        })?;
         images.stable_sort_by_key(|image| image.generation);
-        for mut image in images {
-            if image.layers.iter().all(|chain_id| state.layers.contains_key(chain_id)) {
-                restore_user(&layout, &mut image);
+        for image in images {
+            if image.layers.iter().all(|chain_id| state.intact_layer(chain_id).is_some()) {
                 save_renamed_images(&layout, state.insert_image(image));
             } else {
-                tracing::warn!(
-                    names = image.names.join(", "),
-                    "an image has lost a layer: pull or import it again"
-                );
+                warn_of_lost_image(&image);
                 records::remove_with_record(&layout.image_config(&image.id))?;
             }
         }
@@ -174,15 +193,17 @@ impl Catalog {
         self.state.lock().images.values().cloned().collect()
     }
 
+    /// An image whose configuration is damaged is removed, so that it is fetched again.
     pub fn read_config(&self, id: &Digest) -> Result<ImageConfig> {
-        let path = self.layout.image_config(id);
-        match offload::fs::read(&path) {
-            // It was removed since it was looked up.
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                Err(Error::ImageNotFound(id.to_string()))
-            }
-            bytes => ImageConfig::parse(bytes.at_path(&path)?),
+        match self.layout.read_config(id) {
+            Ok(Some(bytes)) => return ImageConfig::parse(bytes),
+            Ok(None) => {}
+            Err(error @ FileError::Damaged { .. }) => tracing::warn!(%error, "removing a damaged image"),
+            Err(error) => return Err(error.into()),
         }
+
+        self.remove_image(id.hex())?;
+        Err(Error::ImageNotFound(id.to_string()))
     }
 
     pub fn disk_usage(&self) -> DiskUsage {
@@ -196,7 +217,17 @@ impl Catalog {
     }
 
     pub fn hold_layer(self: &Arc<Self>, chain_id: &Digest) -> Option<Arc<HeldLayer>> {
-        self.state.lock().layers.get_mut(chain_id).map(|layer| self.add_user(layer))
+        self.state.lock().intact_layer(chain_id).map(|layer| self.add_user(layer))
+    }
+
+    pub fn hold_damaged_layers(self: &Arc<Self>) -> Vec<Arc<HeldLayer>> {
+        let mut state = self.state.lock();
+        state
+            .layers
+            .values_mut()
+            .filter(|layer| layer.record.is_damaged)
+            .map(|layer| self.add_user(layer))
+            .collect()
     }
 
     fn add_user(self: &Arc<Self>, layer: &mut Layer) -> Arc<HeldLayer> {
@@ -213,7 +244,7 @@ impl Catalog {
         records::write_record(&self.layout.layer_directory(record.number), &record)?;
         let mut layer = Layer::new(record);
         let held = self.add_user(&mut layer);
-        self.state.lock().layers.insert(held.chain_id.clone(), layer);
+        self.state.lock().layers.insert(held.number, layer);
         Ok(held)
     }
 
@@ -224,8 +255,14 @@ impl Catalog {
             return self.save_new_names(&existing, names);
         }
 
+        if let Some(damaged) =
+            layers.bottom_up.iter().find(|held| held.with_layer(|layer| layer.record.is_damaged))
+        {
+            return Err(Error::DamagedLayer(damaged.directory()));
+        }
+
         let path = self.layout.image_config(&config.id);
-        host::files::write_atomic(&path, &config.bytes, 0o600).at_path(&path)?;
+        spare::write(&path, &config.bytes).at_path(&path)?;
 
         let layer_bytes: u64 =
             layers.bottom_up.iter().map(|held| held.with_layer(|layer| layer.record.bytes)).sum();
@@ -281,14 +318,7 @@ impl Catalog {
             found => found?,
         };
         records::remove_with_record(&self.layout.image_config(&image.id))?;
-
-        let mut state = self.state.lock();
-        state.images.remove(&image.id);
-        for chain_id in &image.layers {
-            if let Some(layer) = state.layers.get_mut(chain_id) {
-                layer.user_count -= 1;
-            }
-        }
+        self.state.lock().remove_image(&image);
         Ok(())
     }
 
@@ -313,9 +343,16 @@ impl Catalog {
         let is_unused =
             |layer: &&Layer| layer.user_count == 0 && layer.keep_until.is_none_or(|until| until <= now);
         let mut state = self.state.lock();
-        let chain_id = state.layers.values().find(is_unused)?.record.chain_id.clone();
-        state.layers.remove(&chain_id)
+        let number = state.layers.values().find(is_unused)?.record.number;
+        state.layers.remove(&number)
     }
+}
+
+fn warn_of_lost_image(image: &ImageRecord) {
+    tracing::warn!(
+        names = image.names.join(", "),
+        "removing an image that has lost a layer; it is fetched again when needed"
+    );
 }
 
 /// A failure is not fatal, because generations decide whose name it is.
@@ -337,7 +374,7 @@ pub struct HeldLayer {
 impl HeldLayer {
     fn with_layer<T>(&self, access: impl FnOnce(&mut Layer) -> T) -> T {
         let mut state = self.catalog.state.lock();
-        access(state.layers.get_mut(&self.chain_id).expect("a held layer is not swept"))
+        access(state.layers.get_mut(&self.number).expect("a held layer is not swept"))
     }
 
     fn directory(&self) -> PathBuf {
@@ -358,6 +395,55 @@ impl HeldLayer {
         let record = self.with_layer(|layer| {
             layer.record.sources.insert(0, source);
             layer.record.sources.truncate(MAX_SOURCES);
+            layer.record.clone()
+        });
+        records::write_record(&self.directory(), &record)
+    }
+
+    /// Compares its files with their checksum, unless that was done lately. A damaged layer takes its images with it.
+    pub fn verify(&self) -> Result<()> {
+        let began = Instant::now();
+        let expected = self.with_layer(|layer| {
+            let is_due = layer.verify_after <= began && !layer.record.is_damaged;
+            if is_due { layer.record.content_checksum } else { None }
+        });
+        let Some(expected) = expected else { return Ok(()) };
+
+        let directory = self.directory();
+        // An I/O error may pass, so only a second one counts.
+        let found = layer_checksum::compute(&directory).or_else(|_| layer_checksum::compute(&directory));
+        self.with_layer(|layer| layer.verify_after = began + began.elapsed() * VERIFICATION_REST);
+
+        let error = match found {
+            Ok(found) if found == expected => return Ok(()),
+            Ok(_) => Damage::Checksum.at(&directory),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                Damage::IsNoDirectory.at(&directory)
+            }
+            Err(error) => FileError::of_read(&directory, error),
+        };
+        if !matches!(error, FileError::Damaged { .. }) {
+            return Err(error.into());
+        }
+
+        tracing::warn!(%error, "setting aside a damaged layer");
+        self.set_aside()
+    }
+
+    fn set_aside(&self) -> Result<()> {
+        let Catalog { layout, state, writing, .. } = &*self.catalog;
+        let _writing = writing.lock();
+
+        let mut images = self.catalog.list_images();
+        images.retain(|image| image.layers.contains(&self.chain_id));
+        for image in &images {
+            warn_of_lost_image(image);
+            records::remove_with_record(&layout.image_config(&image.id))?;
+            state.lock().remove_image(image);
+        }
+
+        let record = self.with_layer(|layer| {
+            layer.record.is_damaged = true;
             layer.record.clone()
         });
         records::write_record(&self.directory(), &record)

@@ -62,8 +62,10 @@ pub enum Error {
     AllEndpointsFailed(Vec<Error>),
     #[error("{0:#}")]
     Configuration(anyhow::Error),
-    #[error("{path:?} has format {found}, which this version of Skiff cannot read")]
-    UnknownFormat { path: PathBuf, found: u32 },
+    #[error(transparent)]
+    Record(#[from] host::damage::FileError),
+    #[error("the stored layer {0:?} was found to be damaged meanwhile; try again")]
+    DamagedLayer(PathBuf),
     #[error("{0:?} cannot be used both inside and outside a user namespace: use another data directory")]
     OtherNamespace(PathBuf),
     #[error("{path:?}: {cause}")]

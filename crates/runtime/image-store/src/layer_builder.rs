@@ -13,6 +13,7 @@ use crate::catalog::{Catalog, HeldLayer, Layers};
 use crate::compression::decompress;
 use crate::digest::{Digest, DigestReader};
 use crate::error::{AtPath, Error, Result, is_disk_full};
+use crate::layer_checksum;
 use crate::manifest::{ImageConfig, LayerId};
 use crate::platform::node_architecture;
 use crate::records::{self, LayerRecord};
@@ -142,12 +143,18 @@ impl LayerJob {
         offload::in_place(|| rustix::fs::syncfs(file_system)).at_path(directory)?;
 
         let usage = host::disk_usage::taken(directory).at_path(directory)?;
+        // An image with a path that is too long to be read back still works.
+        let content_checksum = layer_checksum::compute(directory).inspect_err(|error| {
+            tracing::warn!(%error, directory = %directory.display(), "failed to read a new layer; it is never verified");
+        });
         self.catalog.add_layer(LayerRecord {
             chain_id: self.id.chain_id.clone(),
             number,
             bytes: usage.bytes,
             inodes: usage.inodes,
             sources: self.source.iter().cloned().collect(),
+            content_checksum: content_checksum.ok(),
+            is_damaged: false,
         })
     }
 

@@ -4,7 +4,7 @@
 //! it names is on the disk. The modules, from the bottom:
 //!
 //! 1. Formats: `digest`, `go_json`, `reference`, `platform`, `manifest`, `registries`, `compression`, `tar_reader`, `archive`.
-//! 2. The disk: `file_range`, `unpack`, `records`, `catalog`, `layer_builder`.
+//! 2. The disk: `file_range`, `unpack`, `layer_checksum`, `records`, `catalog`, `layer_builder`.
 //! 3. The network: `registry_client`, `downloads`.
 //! 4. Operations: `pull`, `import`.
 //! 5. The interface: `store`, `service`, `program`.
@@ -19,6 +19,7 @@ mod file_range;
 mod go_json;
 mod import;
 mod layer_builder;
+mod layer_checksum;
 pub mod manifest;
 mod platform;
 pub mod program;

@@ -34,6 +34,7 @@ pub struct Store {
     /// By the image's full name.
     pulls: Arc<SharedByKey<Progress>>,
     registries: Arc<Registries>,
+    verifying: Arc<tokio::sync::Mutex<()>>,
     mirrors_only: bool,
     stall_timeout: Duration,
 }
@@ -70,6 +71,7 @@ impl Store {
             catalog,
             pulls: Arc::default(),
             registries: Arc::new(registries),
+            verifying: Arc::default(),
             mirrors_only: false,
             stall_timeout: DEFAULT_STALL_TIMEOUT,
         })
@@ -112,7 +114,7 @@ impl Store {
         Ok(AcquiredImage { id, name, reference, config, layers })
     }
 
-    /// Holds the layers of a container that outlived the previous process. Call it before anything can remove images.
+    /// Holds the layers of a container. After a restart, do so before anything can remove images.
     pub fn retain_layers(&self, ids: &[String]) -> Layers {
         let mut layers = Layers::default();
         for id in ids {
@@ -125,6 +127,26 @@ impl Store {
             layers.bottom_up.push(layer);
         }
         layers
+    }
+
+    /// Like [`Store::retain_layers`], and also holds all damaged layers: which of them the container has mounted is unknown.
+    pub fn recover_layers(&self, ids: &[String]) -> Layers {
+        let mut layers = self.retain_layers(ids);
+        for layer in self.catalog.hold_damaged_layers() {
+            layer.mark_used_by_container();
+            layers.bottom_up.push(layer);
+        }
+        layers
+    }
+
+    /// Reads the layers of a container that has failed, and removes the images of those that are damaged.
+    pub async fn verify_layers(&self, layers: Layers) {
+        // The replicas of a pod fail together. The first one's verification serves all.
+        let _verifying = self.verifying.lock().await;
+        let verified = spawn_blocking(move || layers.bottom_up.iter().try_for_each(|layer| layer.verify()));
+        if let Err(error) = verified.await.map_err(Error::Task).flatten() {
+            tracing::warn!(%error, "failed to verify the layers of a container");
+        }
     }
 
     /// Pulls an image and returns its ID. Dropping the future stops the pull; the next one resumes it.

@@ -11,15 +11,15 @@ pub enum Error {
     /// No pod network is installed yet. The message begins as containerd's, which users search for.
     #[error("cni plugin not initialized: no network configuration in {0}")]
     NoConfig(PathBuf),
-    /// A configuration or a record is not what its format requires.
+    /// A configuration is not what its format requires.
     #[error("failed to parse {0}: {1}")]
     Malformed(PathBuf, serde_json::Error),
     /// A configuration is well-formed but unusable.
     #[error("invalid CNI configuration {0}: {1}")]
     InvalidConfig(PathBuf, &'static str),
-    /// A record comes from a later version.
-    #[error("{0} has format {1}, which this version of Skiff cannot read")]
-    UnknownFormat(PathBuf, u32),
+    /// A sandbox's record cannot be used.
+    #[error(transparent)]
+    Record(#[from] host::damage::FileError),
     /// A file cannot be read or written.
     #[error("failed to access {0}: {1}")]
     File(PathBuf, io::Error),

@@ -11,6 +11,7 @@ use offload::PathExt;
 use offload::fs::{self, File};
 
 use crate::attachment::POD_INTERFACE;
+use crate::config::is_valid_name;
 use crate::error::if_present;
 
 /// After this time the sandbox fails, so that its pod gets an event.
@@ -54,8 +55,37 @@ impl Allocations {
     }
 
     pub fn reserve(&self, range: usize, address: IpAddr, sandbox: &str) -> io::Result<()> {
-        fs::write(self.address_path(address), format!("{sandbox}\r\n{POD_INTERFACE}"))?;
+        self.write_owner(address, sandbox)?;
         fs::write(self.cursor_path(range), address.to_string())
+    }
+
+    /// The addresses that are reserved for a sandbox.
+    pub fn owned_by(&self, sandbox: &str) -> io::Result<Vec<IpAddr>> {
+        let mut addresses = Vec::new();
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            if let Ok(address) = entry.file_name().to_string_lossy().parse()
+                && read_first_line(&entry.path())? == sandbox
+            {
+                addresses.push(address);
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Reserves a running sandbox's address again if its file is lost or damaged, or another pod could get it too.
+    pub fn confirm(&self, address: IpAddr, sandbox: &str) -> io::Result<()> {
+        let path = self.address_path(address);
+        if read_first_line(&path)? == sandbox {
+            return Ok(());
+        }
+
+        tracing::warn!(path = %path.display(), sandbox, "reserving the address of a running sandbox again");
+        self.write_owner(address, sandbox)
+    }
+
+    fn write_owner(&self, address: IpAddr, sandbox: &str) -> io::Result<()> {
+        fs::write(self.address_path(address), format!("{sandbox}\r\n{POD_INTERFACE}"))
     }
 
     /// Releases an address, unless it belongs to another sandbox by now.
@@ -74,7 +104,7 @@ impl Allocations {
             let entry = entry?;
             let Ok(address) = entry.file_name().to_string_lossy().parse::<IpAddr>() else { continue };
             let owner = read_first_line(&entry.path())?;
-            if owner.is_empty() || !sandbox_directory.with_file_name(&owner).try_is_present()? {
+            if !is_valid_name(&owner) || !sandbox_directory.with_file_name(&owner).try_is_present()? {
                 tracing::info!(%address, ?owner, "released the address of a sandbox that no longer exists");
                 fs::remove_file(entry.path())?;
             }

@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use host::damage::{self, FileError};
 use serde_json::Value;
 use small_code::{StableSort, spawn_blocking};
 use tokio::sync::Mutex;
@@ -161,7 +162,7 @@ impl Network {
     }
 
     async fn undo_record(&self, attachment: &Attachment<'_>) -> Result<(), Error> {
-        match Record::read(attachment.directory)? {
+        match self.read_or_rebuild_record(attachment)? {
             Some(Record::Bridge(record)) => self.detach_from_bridge(record, attachment).await?,
             Some(Record::Plugins { config, result }) => {
                 self.undo_plugins(&config, result.as_ref(), attachment).await?;
@@ -219,18 +220,72 @@ impl Network {
 
     /// Adopts a sandbox that an earlier process attached. Call it for all of them before any other method.
     pub async fn restore(&self, attachment: &Attachment<'_>) -> Result<(), Error> {
-        let delegated = Record::read(&attachment.directory.join(DELEGATED_DIR))?;
-        if let Some(Record::Bridge(record)) = delegated.or(Record::read(attachment.directory)?) {
+        let delegated = Attachment { directory: &attachment.directory.join(DELEGATED_DIR), ..*attachment };
+        let delegated = self.read_or_rebuild_record(&delegated)?;
+        if let Some(Record::Bridge(record)) = delegated.or(self.read_or_rebuild_record(attachment)?) {
             let forwards = Forward::all_of(&HostPort::all_of(attachment.config)?, &record.addresses);
             self.host_ports.adopt(attachment.id, &record.bridge, &forwards).await;
+
+            let failed = Error::file(&record.allocations);
+            let allocations = Allocations::lock(&record.allocations).map_err(failed)?;
+            for address in &record.addresses {
+                allocations.confirm(address.ip, attachment.id).map_err(failed)?;
+            }
         }
         Ok(())
+    }
+
+    /// A record that has lost both copies is rebuilt from the present configuration, which is all that containerd ever knows of a sandbox.
+    fn read_or_rebuild_record(&self, attachment: &Attachment<'_>) -> Result<Option<Record>, Error> {
+        let directory = attachment.directory;
+        let (path, damage) = match Record::read(directory) {
+            Err(Error::Record(FileError::Damaged { path, damage })) => (path, damage),
+            read => return read,
+        };
+
+        let record = match ConfigList::load(&self.conf_dir) {
+            Err(Error::NoConfig(_)) => None,
+            config => rebuild_record(config?, attachment)?,
+        };
+        damage::set_aside(&path, &damage, directory)?;
+        if let Some(record) = &record {
+            record.write(directory)?;
+        }
+        Ok(record)
     }
 
     /// Puts the hostPort rules back whenever another program, such as a firewall, changes them. Never returns.
     pub async fn maintain(&self) {
         self.host_ports.maintain().await;
     }
+}
+
+fn rebuild_record(config: ConfigList, attachment: &Attachment<'_>) -> Result<Option<Record>, Error> {
+    if attachment.directory.ends_with(APPENDED_DIR) {
+        return Ok(Some(Record::Plugins { config: config.appended_plugins(), result: None }));
+    }
+    let Some(own) = config.as_own_network() else {
+        // A delegated port goes with its network namespace, and its address with the sandbox's directory.
+        let is_delegated = attachment.directory.ends_with(DELEGATED_DIR);
+        return Ok(if is_delegated { None } else { Some(Record::Plugins { config, result: None }) });
+    };
+
+    let failed = Error::file(&own.allocations);
+    let owned =
+        Allocations::lock(&own.allocations).map_err(failed)?.owned_by(attachment.id).map_err(failed)?;
+    let mut addresses = Vec::new();
+    for ip in owned {
+        let subnet = own.subnets.iter().find(|subnet| subnet.addr().is_ipv4() == ip.is_ipv4());
+        addresses.extend(subnet.map(|subnet| PodAddress { ip, prefix: subnet.prefix_len() }));
+    }
+
+    let veth = bridge::veth_name(attachment.id);
+    Ok(Some(Record::Bridge(BridgeRecord {
+        bridge: own.bridge,
+        veth,
+        allocations: own.allocations,
+        addresses,
+    })))
 }
 
 impl Setup {

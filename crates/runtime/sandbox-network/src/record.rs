@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use host::damage::{self, Format, spare};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -49,37 +50,32 @@ struct Envelope<T> {
 
 impl Record {
     pub fn read(directory: &Path) -> Result<Option<Self>, Error> {
-        let path = directory.join(FILE);
-        let bytes = if_present(offload::fs::read(&path)).map_err(Error::file(&path))?.unwrap_or_default();
-        // A power cut leaves a file that was not synced empty, or full of zeros.
-        if bytes.iter().all(|byte| *byte == 0) {
-            return Ok(None);
-        }
-
-        let envelope: Envelope<Value> = serde_json::from_slice(&bytes).map_err(Error::malformed(&path))?;
-        if envelope.format != FORMAT {
-            return Err(Error::UnknownFormat(path, envelope.format));
-        }
-        Self::deserialize(&envelope.attachment).map(Some).map_err(Error::malformed(&path))
+        let decode =
+            |path: &Path, bytes: &[u8]| damage::decode_json(path, bytes, Some(Format("format", FORMAT)));
+        let envelope: Option<Envelope<Self>> =
+            spare::read_and_mend(&directory.join(FILE), &decode, directory)?;
+        Ok(envelope.map(|envelope| envelope.attachment))
     }
 
     pub fn write(&self, directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         let envelope = Envelope { format: FORMAT, attachment: self };
-        let bytes = serde_json::to_vec(&envelope).map_err(Error::malformed(&path))?;
+        let bytes = damage::with_checksum(serde_json::to_vec(&envelope).map_err(Error::malformed(&path))?);
 
         let written = match self {
             // No sync: a power cut undoes everything but the allocation, which `ipam` reclaims without a record.
-            Self::Bridge(_) => offload::fs::write(&path, bytes),
+            Self::Bridge(_) => offload::fs::write(&path, &bytes),
             // Plugins may hold resources outside this machine, and credentials in their configuration.
             Self::Plugins { .. } => host::files::write_atomic(&path, &bytes, 0o600),
         };
-        written.map_err(Error::file(&path))
+        written.map_err(Error::file(&path))?;
+        spare::update(&path, &bytes);
+        Ok(())
     }
 
     pub fn remove(directory: &Path) -> Result<(), Error> {
         let path = directory.join(FILE);
         if_present(offload::fs::remove_file(&path)).map_err(Error::file(&path))?;
-        Ok(())
+        spare::remove(&path).map_err(Error::file(&path))
     }
 }

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerEventType, CreateContainerRequest, CreateContainerResponse, Mount};
 use image_store::AcquiredImage;
 use offload::fs::File;
+use small_code::SpawnBoxed;
 
 use crate::error::blocking;
 use crate::records::{self, ContainerRecord, USER_NAMESPACE};
@@ -36,6 +37,7 @@ pub async fn create(
     let instance =
         runtime.new_instance(sandbox.record.instance.program.clone(), sandbox.record.cgroup_parent())?;
     let id = instance.id.clone();
+    let image = config.image.as_ref().map(|image| image.image.clone()).unwrap_or_default();
     let record = ContainerRecord {
         instance,
         config,
@@ -46,11 +48,21 @@ pub async fn create(
 
     let bundle = Bundle { runtime: runtime.clone(), sandbox: sandbox.clone(), app_armor_profile };
     let created = blocking(move || bundle.create_or_remove(record)).await;
-    let container = created.inspect_err(|_| runtime.containers.remove(&id))?;
+    let container = created.inspect_err(|_| {
+        runtime.containers.remove(&id);
+        runtime.watchers.spawn_boxed(verify_image(runtime.images.clone(), image));
+    })?;
 
     runtime.containers.insert(&id, container.record.name(), Arc::new(container));
     runtime.publish(sandbox.id(), &id, ContainerEventType::ContainerCreatedEvent);
     Ok(CreateContainerResponse { container_id: id })
+}
+
+/// A damaged layer fails a creation if its directory or its `/etc/passwd` is affected.
+async fn verify_image(images: image_store::Store, name: String) {
+    if let Ok(image) = images.acquire(&name) {
+        images.verify_layers(image.layers).await;
+    }
 }
 
 /// The process whose PID namespace an ephemeral container joins.
@@ -132,7 +144,8 @@ impl Bundle {
 
         // The record comes last: after a crash, recovery removes a directory that has none.
         records::write(directory, &record)?;
-        Ok(Container::new(record, directory.to_owned(), &runtime.images))
+        let layers = runtime.images.retain_layers(&record.layers);
+        Ok(Container::new(record, directory.to_owned(), layers))
     }
 
     fn acquire(&self, image: &str) -> Result<AcquiredImage> {

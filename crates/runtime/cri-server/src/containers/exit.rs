@@ -4,8 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use cri::messages::ContainerEventType;
+use cri::messages::{ContainerEventType, ContainerState};
 use host::containers::protocol::{STATUS_FILE, Status};
+use small_code::SpawnBoxed;
 
 use crate::error::blocking;
 use crate::monitor::{self, Connection};
@@ -16,6 +17,8 @@ use crate::state::Container;
 
 /// containerd's exit code for a container whose real one was lost.
 const UNKNOWN_EXIT_CODE: i32 = 255;
+/// Those of SIGKILL and SIGTERM.
+const STOPPED_EXIT_CODES: [i32; 2] = [137, 143];
 
 /// Publishes the container's exit when its monitor reports it or dies. Without a connection, the monitor is gone already.
 pub async fn watch(runtime: Arc<Runtime>, container: Arc<Container>, connection: Option<Connection>) {
@@ -68,6 +71,11 @@ pub async fn finish(runtime: &Runtime, container: &Container, status: Status) {
 
     // Taken before the status is visible, so that a removal does not unmount at the same time. A start holds it already.
     let _operation = container.operation.try_lock();
+    if may_have_damaged_files(container, &status) {
+        let images = runtime.images.clone();
+        let layers = container.layers.clone();
+        runtime.watchers.spawn_boxed(async move { images.verify_layers(layers).await });
+    }
     container.status.send_replace(status);
     runtime.publish(&container.record.sandbox_id, container.id(), ContainerEventType::ContainerStoppedEvent);
 
@@ -80,6 +88,15 @@ pub async fn finish(runtime: &Runtime, container: &Container, status: Status) {
             "failed to clean up after a container"
         );
     }
+}
+
+/// Whether a container has just failed by itself. Reading all layers at every start would be too slow on an SD card.
+fn may_have_damaged_files(container: &Container, status: &Status) -> bool {
+    let was_stopped =
+        container.stop_signal_sent.initialized() || STOPPED_EXIT_CODES.contains(&status.exit_code);
+    let is_lost = status.exit_code == UNKNOWN_EXIT_CODE && !status.error.is_empty();
+    let is_news = container.state() != ContainerState::ContainerExited;
+    status.exit_code != 0 && is_news && !was_stopped && !is_lost
 }
 
 /// Removes the cgroup of a sandbox or container, and what its OCI runtime keeps.

@@ -36,12 +36,16 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 pub fn write(bundle: &Path, spec: &Spec) -> Result<()> {
     let path = bundle.join(SPEC_FILE);
     let unfinished = path.with_extension("new");
-    offload::fs::write(&unfinished, serde_json::to_vec(spec)?).context("failed to write the OCI spec")?;
+    offload::fs::write(&unfinished, serde_json::to_vec(spec)?)
+        .with_context(|| format!("failed to write {}", unfinished.display()))?;
     Ok(offload::fs::rename(unfinished, path)?)
 }
 
 pub fn read(bundle: &Path) -> Result<Spec> {
-    Ok(serde_json::from_slice(&offload::fs::read(bundle.join(SPEC_FILE))?)?)
+    let path = bundle.join(SPEC_FILE);
+    let bytes = offload::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
+    serde_json::from_slice(&bytes)
+        .with_context(|| format!("{} is damaged; restart the container", path.display()))
 }
 
 pub fn linux_mut(spec: &mut Spec) -> &mut Linux {

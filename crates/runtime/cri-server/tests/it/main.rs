@@ -1,6 +1,7 @@
 //! The built-in runtime on the real kernel, through the CRI. Each test runs in namespaces of its own, and needs root.
 
 mod comparison;
+mod damage;
 mod execs;
 mod generator;
 mod image;

@@ -115,6 +115,66 @@ fn a_full_disk_leaves_nothing_and_images_can_still_be_removed() {
 }
 
 #[test]
+fn damaged_records_are_mended_from_their_copies_or_cost_only_their_image() {
+    isolated(async {
+        let image = Image::new(&[tar_file("a", "text")]);
+        image.import(&open_store(), "a:1").await.unwrap();
+
+        for damage in [": >$file", "sed -i s/a/b/ $file", "rm $file; mkdir $file"] {
+            shell(&format!("for file in store/*.json store/layers/*.json store/images/*; do {damage}; done"))
+                .await;
+            assert_eq!(in_image(&open_store(), "a:1", "cat a").await, "text", "{damage}");
+        }
+
+        for record in ["store/layers/*.json", "store/images/*.json", "store/images/*[0-9a-f]"] {
+            let store = open_store();
+            let mounted = store.acquire("a:1").unwrap().layers;
+            shell(&format!("find store -name '*.spare' -delete; truncate -s 9 {record}")).await;
+
+            // The second start must not take the layer for a leftover either.
+            drop(open_store());
+            let store = open_store();
+            let _container = store.recover_layers(&mounted.ids());
+            assert!(store.acquire("a:1").unwrap_err().is_not_found(), "{record}");
+            store.remove("other").await.unwrap();
+            assert!(mounted.directories()[0].join("a").exists(), "{record}");
+
+            image.import(&store, "a:1").await.unwrap();
+            assert_eq!(in_image(&store, "a:1", "cat a").await, "text");
+        }
+    });
+}
+
+#[test]
+fn a_damaged_layer_loses_its_images_and_stays_for_its_containers() {
+    isolated(async {
+        let contents = [vec![0; 100_000], b"text".to_vec()].concat();
+        let image = Image::new(&[tar_file("a", contents)]);
+        for (damage, is_damage) in [
+            ("fallocate --dig-holes a; touch a", false),
+            ("printf x | dd of=a bs=1 seek=5 conv=notrunc", true),
+            ("truncate -s +1 a", true),
+            ("mv a b", true),
+        ] {
+            image.import(&open_store(), "a:1").await.unwrap();
+            let store = open_store();
+            let mounted = store.acquire("a:1").unwrap().layers;
+            let directory = mounted.directories().remove(0);
+            shell(&format!("cd {}; {damage}", directory.display())).await;
+
+            store.verify_layers(mounted.clone()).await;
+            assert_eq!(store.acquire("a:1").is_err(), is_damage, "{damage}");
+            store.remove("other").await.unwrap();
+            assert!(directory.exists());
+
+            drop(mounted);
+            store.remove("a:1").await.unwrap();
+            assert_eq!(stored_files().await, "");
+        }
+    });
+}
+
+#[test]
 fn format_1_stays_readable_and_later_formats_are_refused() {
     isolated(async {
         let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/format-1.tar.gz");
@@ -125,8 +185,6 @@ fn format_1_stays_readable_and_later_formats_are_refused() {
         assert_eq!(image.config.cmd, ["sh"]);
         assert!(image.reference.starts_with("localhost:5000/a@sha256:"));
 
-        std::fs::write("store/layers/1.json", "damaged").unwrap();
-        assert!(open_store().acquire(&image.id).unwrap_err().is_not_found());
         std::fs::write("store/format.json", r#"{"format":2}"#).unwrap();
         assert_fails(Store::open(Path::new("store"), None).map(drop), "has format 2");
     });

@@ -42,10 +42,27 @@ async fn addresses_go_round_and_those_of_lost_sandboxes_are_reclaimed() {
     }
     node.assert_refused(&first, "no IP addresses available").await;
     // What a power cut may leave of a record.
-    fs::write(node.path("sandboxes/b/network.json"), [0; 99]).unwrap();
+    for copy in ["network.json", ".network.json.spare"] {
+        fs::write(node.path("sandboxes/b").join(copy), [0; 99]).unwrap();
+    }
     node.detach(&node.pod("b")).await;
-    fs::remove_dir(node.path("sandboxes/b")).unwrap();
     assert_eq!(node.attach(&first).await, ["10.42.0.4"]);
+
+    host::remove::remove_tree(&node.path("sandboxes/c")).unwrap();
+    assert_eq!(node.attach(&node.pod("last")).await, ["10.42.0.5"]);
+}
+
+#[tokio::test]
+async fn a_running_sandbox_keeps_its_address_if_that_file_is_damaged() {
+    let mut node = Node::new(&["10.42.0.0/30"]).await;
+    let running = node.pod("running");
+    assert_eq!(node.attach(&running).await, ["10.42.0.2"]);
+
+    fs::write(node.path("ipam/skiff/10.42.0.2"), "runnimg").unwrap();
+    node.restart();
+    node.network.restore(&running.attachment()).await.unwrap();
+
+    node.assert_refused(&node.pod("other"), "no IP addresses available").await;
 }
 
 #[tokio::test]

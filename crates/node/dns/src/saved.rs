@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
+use host::damage;
 use offload::PathExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -52,7 +53,10 @@ impl SavedFile {
         let target = path.clone();
         let written = self.written;
         let saving = small_code::spawn_blocking(move || {
-            let bytes = serde_json::to_vec(&Envelope { format: FORMAT, contents: contents() })?;
+            let bytes = damage::with_checksum(serde_json::to_vec(&Envelope {
+                format: FORMAT,
+                contents: contents(),
+            })?);
             anyhow::Ok((write_if_changed(&target, &bytes, written)?, bytes.len()))
         });
 
@@ -72,7 +76,9 @@ impl SavedFile {
 fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     ensure!(path.stat()?.len() <= MAX_BYTES, "it is larger than {MAX_BYTES} bytes");
     // Decoding from a string, as the API client does, avoids a second copy of the decoder in the binary.
-    let Envelope { format, contents } = serde_json::from_str(&offload::fs::read_to_string(path)?)?;
+    let text = offload::fs::read_to_string(path)?;
+    damage::verify_checksum(text.as_bytes())?;
+    let Envelope { format, contents } = serde_json::from_str(&text)?;
     ensure!(format == FORMAT, "it has the unknown format {format}");
     Ok(contents)
 }

@@ -17,7 +17,7 @@ use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::config::Config;
 use crate::containerd::Layout;
 use crate::events::EventRecorder;
-use crate::image_archives::{ArchiveImporter, ImageLoader, ImportedNames};
+use crate::image_archives::{ArchiveImporter, ArchivedImages, ImageLoader, ImportedNames};
 use crate::network;
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -33,6 +33,7 @@ pub(crate) struct ExternalRuntimeManager {
     pub events: EventRecorder,
     pub workers: WorkerRegistry,
     pub names: ImportedNames,
+    pub archived: ArchivedImages,
     /// The node's pod CIDRs; empty until they are known.
     pub pod_cidrs: watch::Receiver<Vec<String>>,
     /// Set when the first imports are done and pods can run.
@@ -74,7 +75,7 @@ impl ExternalRuntimeManager {
         // Nothing is remembered between starts: the runtime's store may have been emptied or replaced.
         let archives =
             ArchiveImporter::new(loader, self.config.paths().images_dir(), None, self.events.clone());
-        archives.with_names(self.names.clone()).run(&self.ready, &self.workers).await;
+        archives.with_names(self.names.clone()).run(&self.archived, &self.ready, &self.workers).await;
     }
 
     /// Reports images that were loaded into another store than the runtime's. Never returns.
@@ -211,8 +212,17 @@ mod tests {
         let workers = WorkerRegistry::default();
         let socket = PathBuf::from("/r.sock");
         let names = ImportedNames::new(["image:1", "elsewhere:1"].map(String::from).into());
-        let manager =
-            ExternalRuntimeManager { config, socket, runtime, events, workers, names, pod_cidrs, ready };
+        let manager = ExternalRuntimeManager {
+            config,
+            socket,
+            runtime,
+            events,
+            workers,
+            names,
+            archived: ArchivedImages::default(),
+            pod_cidrs,
+            ready,
+        };
         context.tasks.spawn(context.shutdown.clone().run_until_cancelled_owned(manager.run()));
         imported.wait_for(|done| *done).await.expect("the first imports end");
         tokio::time::sleep(Duration::from_secs(5)).await;

@@ -1,15 +1,40 @@
-//! File operations for which a missing file is not an error.
+//! File operations of the kubelet. For most, a missing file is not an error.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use host::damage::{self, FileError};
 use small_code::StableSort;
+
+use crate::pod_evidence::NodeIoError;
+
+/// Creates one of the kubelet's own directories, with its parents.
+pub(crate) fn create_dir(path: &Path, mode: u32) -> Result<(), NodeIoError> {
+    host::files::create_dir(path, mode).map_err(NodeIoError::during("create", path))
+}
 
 pub(crate) fn remove_file(path: &Path) -> io::Result<()> {
     match offload::fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     }
+}
+
+/// Writes a private JSON record with a checksum.
+pub(crate) fn write_record(path: &Path, record: &impl serde::Serialize) -> io::Result<()> {
+    let bytes = damage::with_checksum(serde_json::to_vec(record)?);
+    Ok(host::files::write_atomic(path, &bytes, 0o600).map_err(FileError::access(path))?)
+}
+
+/// Reads a record of something that running pods use; `None` if it is missing.
+pub(crate) fn read_record_in_use<T: serde::de::DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    damage::read_json(path, None).map_err(|error| match error {
+        FileError::Damaged { .. } => io::Error::new(
+            ErrorKind::InvalidData,
+            format!("{error}; run `skiff stop` or reboot, and the next start rebuilds it"),
+        ),
+        _ => error.into(),
+    })
 }
 
 /// The entries of a directory, sorted; none if it does not exist.
@@ -20,23 +45,4 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     };
     paths.stable_sort();
     Ok(paths)
-}
-
-/// Reads a JSON record whose field `format` must have this value; `None` if the file is missing.
-pub(crate) fn read_versioned<T: serde::de::DeserializeOwned>(
-    path: &Path,
-    format: u32,
-) -> io::Result<Option<T>> {
-    let bytes = match offload::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        bytes => bytes?,
-    };
-
-    let record: serde_json::Value = serde_json::from_slice(&bytes)?;
-    if record["format"] != format {
-        let message =
-            format!("it has format {}, and this version of Skiff reads format {format}", record["format"]);
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-    }
-    Ok(Some(serde_json::from_value(record)?))
 }

@@ -12,7 +12,8 @@ use small_code::StableSort;
 
 use crate::archive::PAUSE_IMAGE;
 use crate::image_archives::{ImageLoader, import_archive};
-use crate::images::{invalid_reference_reason, is_valid_reference, with_tag};
+use crate::image_names::with_tag;
+use crate::images::{invalid_reference_reason, is_valid_reference};
 use crate::managed_runtime::choice::RuntimeChoice;
 use crate::paths::UPSTREAM_ROOT;
 use crate::runtime::Runtime;

@@ -209,6 +209,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_own_plugin_with_a_damaged_type_is_not_kept_as_an_add_ons() {
+        let config = json!({"plugins": [{"type": "bridge"}, {"type": "pnrtmap"}, {"type": "istio-cni"}]});
+        assert_eq!(Vec::from_iter(appended_plugins(&config)), [&json!({"type": "istio-cni"})]);
+    }
+
+    #[test]
     fn a_dual_stack_pod_gets_an_address_and_a_default_route_in_each_family() {
         let text =
             render_cni_config(&["fd42::/64".into(), "10.42.7.0/24".into()], None, Path::new("/addresses"));

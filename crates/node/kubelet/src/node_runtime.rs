@@ -12,8 +12,8 @@ use small_code::CollectBTree;
 use crate::archive::PAUSE_IMAGE;
 use crate::host_shutdown::{GraceLimits, Hold, stop_containers};
 use crate::image_archives::{RECORD_FILE, read_image_names, read_outcome};
+pub use crate::image_names::full_image_name;
 use crate::images::gc::used_images;
-use crate::images::with_tag;
 use crate::managed_runtime::choice::RuntimeChoice;
 use crate::runtime::{POD_NAME, POD_NAMESPACE, Runtime};
 
@@ -46,21 +46,6 @@ impl NodeImage {
     pub fn names(&self) -> impl Iterator<Item = &String> {
         self.tags.iter().chain(&self.digests).chain([&self.id])
     }
-}
-
-/// An image's name as runtimes list it, with registry and tag.
-pub fn full_image_name(name: &str) -> String {
-    if name.starts_with("sha256:") {
-        return name.to_owned();
-    }
-
-    let name = with_tag(name);
-    let path = match name.split_once('/') {
-        Some(("docker.io" | "index.docker.io", path)) => path,
-        Some((first, _)) if first == "localhost" || first.contains(['.', ':']) => return name,
-        _ => &name,
-    };
-    if path.contains('/') { format!("docker.io/{path}") } else { format!("docker.io/library/{path}") }
 }
 
 /// The full names of an archive's images. It reads the whole file.

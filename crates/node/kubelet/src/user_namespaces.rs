@@ -69,8 +69,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
     let host_id = free[choice % free.len().min(MAX_CANDIDATES)];
 
     host::files::create_dir(&pod_dir, 0o750)?;
-    let record = serde_json::to_vec(&RangeRecord { version: FORMAT_VERSION, host_id })?;
-    host::files::write_atomic(&pod_dir.join(FILE), &record, 0o600)?;
+    files::write_record(&pod_dir.join(FILE), &RangeRecord { version: FORMAT_VERSION, host_id })?;
     Ok(host_id)
 }
 
@@ -78,7 +77,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
 fn recorded_host_id(pod_dir: &Path) -> io::Result<Option<u32>> {
     let path = pod_dir.join(FILE);
     let Some(text) = read_optional(&path)? else { return Ok(None) };
-    match serde_json::from_str(&text) {
+    match host::damage::decode_json(&path, text.as_bytes(), None) {
         Ok(RangeRecord { version: FORMAT_VERSION, host_id }) if host_id >= IDS_PER_POD => Ok(Some(host_id)),
         _ => Err(io::Error::other(format!(
             "{} is damaged or of a newer format; delete that pod",

@@ -106,11 +106,10 @@ impl PodVolume {
     /// `None` without a record: the driver was not called yet.
     pub fn read(paths: &Paths, uid: &str, name: &str) -> io::Result<Option<Self>> {
         let mut volume = Self { uid: uid.to_owned(), name: name.to_owned(), record: VolumeRecord::default() };
-        match offload::fs::read(volume.directory(paths).join(RECORD_FILE)) {
-            Ok(text) => volume.record = serde_json::from_slice(&text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        }
+        let Some(record) = files::read_record_in_use(&volume.directory(paths).join(RECORD_FILE))? else {
+            return Ok(None);
+        };
+        volume.record = record;
         Ok(Some(volume))
     }
 
@@ -122,7 +121,7 @@ impl PodVolume {
         let mut record = serde_json::to_value(&self.record)?;
         record["specVolID"] = self.name.as_str().into();
         record["volumeLifecycleMode"] = if self.record.ephemeral { "Ephemeral" } else { "Persistent" }.into();
-        host::files::write_atomic(&directory.join(RECORD_FILE), &serde_json::to_vec(&record)?, 0o600)
+        files::write_record(&directory.join(RECORD_FILE), &record)
     }
 
     pub fn remove(&self, paths: &Paths) -> io::Result<()> {
@@ -143,7 +142,7 @@ impl PodVolume {
             volume: self.record.clone(),
         };
         host::files::create_dir(&paths.agent_dir().join(UNSTAGING_DIR), 0o750)?;
-        host::files::write_atomic(&self.unstage_file(paths), &serde_json::to_vec(&record)?, 0o600)
+        files::write_record(&self.unstage_file(paths), &record)
     }
 
     /// Whether the staging target exists. Only its parent is read, since it may be a hung mount.
@@ -227,10 +226,7 @@ pub(super) fn pending_unstage(paths: &Paths) -> io::Result<Vec<PodVolume>> {
             continue;
         }
 
-        let record: UnstageRecord = match offload::fs::read(&file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            text => serde_json::from_slice(&text?)?,
-        };
+        let Some(record) = files::read_record_in_use::<UnstageRecord>(&file)? else { continue };
         if record.version != UNSTAGE_RECORD_VERSION {
             return Err(io::Error::other(format!("{} was written by a newer release", file.display())));
         }
@@ -327,6 +323,6 @@ mod tests {
         let volume = pending_unstage(&paths).unwrap().remove(0);
         std::fs::remove_file(&file).unwrap();
         volume.write_unstage_file(&paths).unwrap();
-        assert_eq!(std::fs::read_to_string(file).unwrap(), text);
+        assert_eq!(std::fs::read(file).unwrap(), host::damage::with_checksum(text.into()));
     }
 }

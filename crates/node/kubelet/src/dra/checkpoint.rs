@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
@@ -91,10 +91,6 @@ fn driver_skips(results: &[DeviceRequestAllocationResult], driver: &str, operati
     })
 }
 
-fn read_claim_file(file: &Path) -> io::Result<ClaimState> {
-    Ok(serde_json::from_slice(&offload::fs::read(file)?)?)
-}
-
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ClaimKey {
     pub namespace: String,
@@ -128,11 +124,9 @@ impl Checkpoint {
             if file.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            match read_claim_file(file) {
-                Ok(claim) => {
-                    checkpoint.claims.insert(claim.key(), claim);
-                }
-                Err(error) => checkpoint.damage = Some(format!("cannot read {}: {error}", file.display())),
+            match host::damage::read_json::<ClaimState>(file, None) {
+                Ok(claim) => checkpoint.claims.extend(claim.map(|claim| (claim.key(), claim))),
+                Err(error) => checkpoint.damage = Some(error.to_string()),
             }
         }
 
@@ -164,7 +158,7 @@ impl Checkpoint {
     pub fn save(&mut self, claim: &ClaimState) -> anyhow::Result<()> {
         let write = || {
             host::files::create_dir(&self.directory, 0o700)?;
-            host::files::write_atomic(&self.file(claim), &serde_json::to_vec(claim)?, 0o600)
+            files::write_record(&self.file(claim), claim)
         };
         write().map_err(|error: io::Error| anyhow!("checkpoint ResourceClaim {}: {error}", claim.name))?;
         self.claims.insert(claim.key(), claim.clone());

@@ -1,5 +1,6 @@
 //! Imports the archives in the images directory, at the start and whenever one is added or changed.
 
+mod contents;
 mod decompress;
 mod loader;
 mod names;
@@ -26,6 +27,7 @@ use crate::events::EventRecorder;
 use crate::files;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
+pub(crate) use self::contents::ArchivedImages;
 pub(crate) use self::loader::{ImageLoader, ctr_import};
 pub(crate) use self::names::read_image_names;
 
@@ -80,6 +82,7 @@ pub(crate) struct ArchiveImporter {
     /// The file that keeps `imported` between starts.
     record: Option<PathBuf>,
     names: ImportedNames,
+    archived: ArchivedImages,
     events: EventRecorder,
     watches: Option<DirectoryWatches>,
     failures: BTreeMap<PathBuf, Failure>,
@@ -96,7 +99,18 @@ impl ArchiveImporter {
 
         let imported = record.as_deref().map(read_fingerprints).unwrap_or_default();
         let names = ImportedNames::default();
-        Self { loader, directory, imported, record, names, events, watches, failures: BTreeMap::new() }
+        let archived = ArchivedImages::default();
+        Self {
+            loader,
+            directory,
+            imported,
+            record,
+            names,
+            archived,
+            events,
+            watches,
+            failures: BTreeMap::new(),
+        }
     }
 
     /// Adds the names of imported images to `names`.
@@ -105,10 +119,23 @@ impl ArchiveImporter {
     }
 
     /// Imports the existing archives, sets `ready`, and then imports new ones. Never returns.
-    pub async fn run(mut self, ready: &watch::Sender<bool>, workers: &WorkerRegistry) {
+    pub async fn run(
+        mut self,
+        archived: &ArchivedImages,
+        ready: &watch::Sender<bool>,
+        workers: &WorkerRegistry,
+    ) {
+        let names_file = self.record.as_ref().map(|record| record.with_extension("names"));
+        self.archived = archived.clone();
+        archived.load(self.loader.clone(), names_file.as_deref());
+
         self.import(ImportScope::All).await;
         ready.send_replace(true);
         loop {
+            // A pod may be waiting for an image whose archive was unknown so far.
+            if archived.update(&self.imported, names_file.as_deref()).await {
+                workers.raise_all(Signal::RuntimeRecovered);
+            }
             if self.import_next().await {
                 workers.raise_all(Signal::RuntimeRecovered);
             }
@@ -177,6 +204,9 @@ impl ArchiveImporter {
 
             match import_file(&self.loader, &path).await {
                 Ok(loaded) => {
+                    if !loaded.is_empty() {
+                        self.archived.insert(&path, &fingerprint, loaded.clone());
+                    }
                     self.names.send_modify(|names| names.extend(loaded));
                     tracing::info!(archive = ?path, "imported an image archive");
                     self.imported.insert(path, fingerprint);

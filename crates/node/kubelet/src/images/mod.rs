@@ -27,6 +27,8 @@ use crate::config::Config;
 use crate::containerd_config::Rewrites;
 use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
 use crate::events::EventRecorder;
+use crate::image_archives::ArchivedImages;
+use crate::image_names::with_tag;
 use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
 use crate::object_cache::ObjectCache;
@@ -70,6 +72,7 @@ pub(crate) struct ImageManager {
     pull_slots: Semaphore,
     pull_rate: RateLimiter,
     pull_records: PullRecords,
+    archived: ArchivedImages,
     rewritten: RewrittenPulls,
     backoffs: Mutex<BTreeMap<BackoffKey, PullBackoff>>,
     /// Held while an image is pulled.
@@ -106,12 +109,6 @@ impl<'a> ImageRequest<'a> {
             None => events.pod_event(pod, kind, reason, note),
         }
     }
-}
-
-/// A name with its tag: `nginx` is `nginx:latest`.
-pub(crate) fn with_tag(image: &str) -> String {
-    let last = image.rsplit('/').next().unwrap_or(image);
-    if last.contains(':') || last.contains('@') { image.to_owned() } else { format!("{image}:latest") }
 }
 
 /// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
@@ -190,6 +187,7 @@ impl ImageManager {
         events: EventRecorder,
         objects: Arc<ObjectCache>,
         tokens: Arc<TokenManager>,
+        archived: ArchivedImages,
     ) -> std::io::Result<Self> {
         Ok(Self {
             context,
@@ -202,6 +200,7 @@ impl ImageManager {
             pull_slots: Semaphore::new(config.parallel_pulls.min(Semaphore::MAX_PERMITS)),
             pull_rate: RateLimiter::new(config.timing.pull_rate),
             pull_records: PullRecords::open(config.pull_records_file())?,
+            archived,
             rewritten: RewrittenPulls::new(config),
             backoffs: Mutex::default(),
             locks: KeyedLock::default(),
@@ -311,7 +310,7 @@ impl ImageManager {
 
         let name = request.name;
         let tagged_name = with_tag(name);
-        let found = self.runtime.image(&tagged_name).await.map_err(|error| {
+        let found = self.find_or_restore(&tagged_name).await.map_err(|error| {
             let message = format!("Failed to inspect image {name:?}: {error}");
             Waiting::new("ImageInspectError", message)
         })?;
@@ -333,8 +332,17 @@ impl ImageManager {
         Ok(None)
     }
 
+    /// An image that was damaged or removed comes back from its archive, since the node may have no registry.
+    async fn find_or_restore(&self, name: &str) -> anyhow::Result<Option<Image>> {
+        let found = self.runtime.image(name).await?;
+        if found.is_none() && self.archived.restore(name).await {
+            return Ok(self.runtime.image(name).await?);
+        }
+        Ok(found)
+    }
+
     async fn may_use(&self, pod: &Pod, name: &str, image: &Image) -> bool {
-        match self.pull_records.access(name, &image.id) {
+        match self.pull_records.access(name, image) {
             Access::Everybody => true,
             Access::Holders(holders) => {
                 let candidates = self.credentials(pod, name).await;

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use cri::messages::Image;
+use host::damage::{self, FileError, spare};
 use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
@@ -32,6 +33,20 @@ struct Records {
     pulling: BTreeSet<String>,
     /// By the image's id and the repository.
     pulled: BTreeMap<String, BTreeMap<String, Access>>,
+    /// Earlier records were lost, so an image that has none may be private.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_incomplete: bool,
+}
+
+impl Records {
+    /// Whether an image without a record was preloaded. One from a registry has a digest.
+    fn is_preloaded(&self, image: &Image) -> bool {
+        !self.is_incomplete || image.repo_digests.is_empty()
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(damage::with_checksum(serde_json::to_vec(self)?))
+    }
 }
 
 pub(crate) struct PullRecords {
@@ -42,28 +57,42 @@ pub(crate) struct PullRecords {
 impl PullRecords {
     /// Loads the records of earlier kubelets.
     pub fn open(file: PathBuf) -> io::Result<Self> {
-        let records = match offload::fs::read(&file) {
-            Ok(text) => serde_json::from_slice(&text)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Records::default(),
-            Err(error) => return Err(error),
+        let directory = file.parent().unwrap_or(Path::new("."));
+        let records = match spare::read_and_mend(
+            &file,
+            &|path, bytes| damage::decode_json(path, bytes, None),
+            directory,
+        ) {
+            Err(FileError::Damaged { damage, .. }) => {
+                let records = Records { is_incomplete: true, ..Records::default() };
+                tracing::warn!(
+                    "the records of image pulls are lost; pods must pull the images from registries once more"
+                );
+                if let Err(error) = damage::replace(&file, &records.encode()?, &damage, directory) {
+                    tracing::warn!(%error, "failed to replace the records of image pulls");
+                }
+                records
+            }
+            read => read?.unwrap_or_default(),
         };
         Ok(Self { file, records: IoMutex::new(records) })
     }
 
     fn write(&self, records: &Records) -> io::Result<()> {
-        host::files::write_atomic(&self.file, &serde_json::to_vec(records)?, 0o600)
+        Ok(spare::write(&self.file, &records.encode()?).map_err(FileError::access(&self.file))?)
     }
 
     /// Which pods may use a present image under this name.
-    pub fn access(&self, name: &str, image: &str) -> Access {
+    pub fn access(&self, name: &str, image: &Image) -> Access {
         let records = self.records.lock();
-        match records.pulled.get(image) {
+        match records.pulled.get(&image.id) {
             Some(known) => {
                 known.get(&repository_of(name)).cloned().unwrap_or(Access::Holders(BTreeSet::new()))
             }
             // The kubelet that pulled it exited before recording the credentials.
             None if records.pulling.contains(name) => Access::Holders(BTreeSet::new()),
-            None => Access::Everybody,
+            None if records.is_preloaded(image) => Access::Everybody,
+            None => Access::Holders(BTreeSet::new()),
         }
     }
 
@@ -74,6 +103,7 @@ impl PullRecords {
         // A preloaded image stays open to all while its name is pulled.
         if let Some(image) = present
             && records.pulling.is_empty()
+            && records.is_preloaded(image)
         {
             let names = image.repo_tags.iter().map(String::as_str).chain([name]);
             let open = names.map(|name| (repository_of(name), Access::Everybody)).collect_btree();
@@ -108,7 +138,8 @@ impl PullRecords {
         let mut preloaded = BTreeMap::new();
         for tag in &image.repo_tags {
             let other = repository_of(tag);
-            if other != repository && !records.pulling.iter().any(|pulling| repository_of(pulling) == other) {
+            let is_being_pulled = records.pulling.iter().any(|pulling| repository_of(pulling) == other);
+            if other != repository && !is_being_pulled && !records.is_incomplete {
                 preloaded.insert(other, Access::Everybody);
             }
         }
@@ -148,33 +179,58 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let open = || PullRecords::open(directory.path().join("pulled")).expect("sound");
         let pulled = open();
-        assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it was here before");
+        assert_eq!(pulled.access("r.example/a:1", &image("i", &[])), Access::Everybody, "it was here before");
         pulled.record_intent("r.example/a:1", None).expect("written");
         drop(pulled);
 
         let pulled = open();
-        assert_eq!(pulled.access("r.example/a:1", "i"), holders(&[]), "its origin is unknown");
+        assert_eq!(pulled.access("r.example/a:1", &image("i", &[])), holders(&[]), "its origin is unknown");
         let here = [image("i", &["r.example/a:1", "local/a:1", "s.example/a:1"]), image("j", &[])];
         pulled.record_intent("s.example/a:1", None).expect("written");
         pulled.record_success("r.example/a:1", &here[0], Some("x".to_owned()), &here).expect("written");
         pulled.record_success("r.example/a:2", &here[0], Some("y".to_owned()), &here).expect("written");
         let pulled = open();
-        assert_eq!(pulled.access("r.example/a:1", "i"), holders(&["x", "y"]));
-        assert_eq!(pulled.access("local/a:1", "i"), Access::Everybody);
-        assert_eq!(pulled.access("s.example/a:1", "i"), holders(&[]), "that registry did not say yet");
+        assert_eq!(pulled.access("r.example/a:1", &image("i", &[])), holders(&["x", "y"]));
+        assert_eq!(pulled.access("local/a:1", &image("i", &[])), Access::Everybody);
+        assert_eq!(
+            pulled.access("s.example/a:1", &image("i", &[])),
+            holders(&[]),
+            "that registry did not say yet"
+        );
         pulled.record_success("r.example/a:1", &here[0], None, &here).expect("written");
-        assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody);
+        assert_eq!(pulled.access("r.example/a:1", &image("i", &[])), Access::Everybody);
 
         pulled.record_success("r.example/b:1", &here[1], Some("x".to_owned()), &here[1..]).expect("written");
-        assert_eq!(pulled.access("r.example/a:1", "i"), Access::Everybody, "it went, and came by hand");
+        assert_eq!(
+            pulled.access("r.example/a:1", &image("i", &[])),
+            Access::Everybody,
+            "it went, and came by hand"
+        );
         pulled.record_intent("r.example/c:1", None).expect("written");
         pulled.record_failure("r.example/c:1").expect("written");
-        assert_eq!(open().access("r.example/c:1", "k"), Access::Everybody);
-        std::fs::write(directory.path().join("pulled"), "{").expect("written");
-        assert!(
-            PullRecords::open(directory.path().join("pulled")).is_err(),
-            "nothing is given away in doubt"
-        );
+        assert_eq!(open().access("r.example/c:1", &image("k", &[])), Access::Everybody);
+    }
+
+    #[test]
+    fn lost_records_give_no_pulled_image_away() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join("pulled");
+        let open = || PullRecords::open(file.clone()).expect("usable");
+        let name = "r.example/a:1";
+        let private =
+            [Image { repo_digests: vec!["r.example/a@sha256:0".to_owned()], ..image("i", &[name]) }];
+        open().record_success(name, &private[0], Some("x".to_owned()), &private).expect("written");
+
+        std::fs::write(&file, "{").expect("written");
+        assert_eq!(open().access(name, &private[0]), holders(&["x"]), "the spare copy is intact");
+
+        for copy in [&file, &spare::path_of(&file)] {
+            std::fs::write(copy, "{").expect("written");
+        }
+        open().record_intent(name, Some(&private[0])).expect("written");
+        open().record_failure(name).expect("written");
+        assert_eq!(open().access(name, &private[0]), holders(&[]));
+        assert_eq!(open().access("local/b:1", &image("j", &["local/b:1"])), Access::Everybody);
     }
 
     #[test]
@@ -182,8 +238,8 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let pulled = PullRecords::open(directory.path().join("pulled")).expect("sound");
         pulled.record_intent("r.example/a:1", Some(&image("old", &["r.example/a:1"]))).expect("written");
-        assert_eq!(pulled.access("r.example/a:1", "old"), Access::Everybody);
-        assert_eq!(pulled.access("r.example/a:1", "new"), holders(&[]));
+        assert_eq!(pulled.access("r.example/a:1", &image("old", &[])), Access::Everybody);
+        assert_eq!(pulled.access("r.example/a:1", &image("new", &[])), holders(&[]));
     }
 
     #[test]
@@ -195,7 +251,7 @@ mod tests {
             pulled.record_success("r.example/a:1", &here[0], Some(job.to_string()), &here).expect("written");
         }
 
-        let Access::Holders(holders) = pulled.access("r.example/a:1", "i") else {
+        let Access::Holders(holders) = pulled.access("r.example/a:1", &image("i", &[])) else {
             panic!("the image is open")
         };
         assert_eq!(holders.len(), MAX_HOLDERS);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use api_machinery::shell::ShellCommand;
+use host::damage::{self, FileError, Format};
 use host::mount::{LinuxMounts, Mounts as _};
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use super::{daemon_of, is_pod_process, runtime_socket};
 use crate::builtin_runtime::POD_STATE_DIRS;
 use crate::config::{Config, RuntimeKind};
 use crate::containerd::{self, Layout};
-use crate::files;
+use crate::paths::agent_dir_in;
 use crate::runtime_daemon::{DaemonError, write_private};
 
 const FILE: &str = "agent/container-runtime.json";
@@ -30,16 +31,17 @@ pub struct RuntimeChoice {
 }
 
 impl RuntimeChoice {
-    /// Reads the record. Versions of Skiff that wrote none ran only containerd.
+    /// Reads the record. If it is lost, the runtimes' own files tell which one ran last.
     pub fn read(data_dir: &Path) -> Result<Self, DaemonError> {
-        let path = data_dir.join(FILE);
-        if let Some(recorded) = files::read_versioned(&path, FORMAT).map_err(DaemonError::file(&path))? {
-            return Ok(recorded);
+        match read_record(data_dir) {
+            Err(FileError::Damaged { .. }) => Ok(Self::complete(None, data_dir)),
+            recorded => Ok(Self::complete(recorded?, data_dir)),
         }
+    }
 
-        let has_containerd_data = Layout::under(data_dir).directory.is_present();
-        let runtime = has_containerd_data.then_some(RuntimeKind::Containerd);
-        Ok(Self { format: FORMAT, runtime, endpoint: None })
+    fn complete(recorded: Option<Self>, data_dir: &Path) -> Self {
+        let recorded = recorded.unwrap_or(Self { format: FORMAT, runtime: None, endpoint: None });
+        Self { runtime: recorded.runtime.or_else(|| last_used_runtime(data_dir)), ..recorded }
     }
 
     /// The node's CRI socket; `None` if no node has run in this data directory.
@@ -59,12 +61,33 @@ impl RuntimeChoice {
     }
 }
 
+fn read_record(data_dir: &Path) -> Result<Option<RuntimeChoice>, FileError> {
+    damage::read_json(&data_dir.join(FILE), Some(Format("format", FORMAT)))
+}
+
+/// Versions of Skiff that wrote no record ran only containerd.
+fn last_used_runtime(data_dir: &Path) -> Option<RuntimeKind> {
+    let containerd = daemon_of(RuntimeKind::Containerd, data_dir);
+    let builtin = daemon_of(RuntimeKind::Builtin, data_dir);
+    let last_logged = |log: &Path| log.stat().and_then(|file| file.modified()).ok();
+
+    if last_logged(&builtin.log_file) > last_logged(&containerd.log_file) {
+        Some(RuntimeKind::Builtin)
+    } else if containerd.directory.is_present() {
+        Some(RuntimeKind::Containerd)
+    } else {
+        builtin.directory.join("images").is_present().then_some(RuntimeKind::Builtin)
+    }
+}
+
 /// The runtime that a node ran before. For a user who may not look, as in `skiff check-config`, the node counts as new.
 fn remembered_runtime(data_dir: &Path) -> Result<Option<RuntimeKind>, DaemonError> {
     use io::ErrorKind::{NotADirectory, PermissionDenied};
     match RuntimeChoice::read(data_dir) {
         // The checks of the data directory report both, with their remedies.
-        Err(DaemonError::File { cause, .. }) if matches!(cause.kind(), PermissionDenied | NotADirectory) => {
+        Err(DaemonError::Record(FileError::Access { cause, .. }))
+            if matches!(cause.kind(), PermissionDenied | NotADirectory) =>
+        {
             Ok(None)
         }
         choice => Ok(choice?.runtime),
@@ -127,7 +150,8 @@ fn has_running_pods(kind: RuntimeKind, data_dir: &Path) -> io::Result<bool> {
 /// Records the runtime of a starting kubelet, and retires the one that it replaces. [`check_change`] must have passed.
 pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
     let data_dir = &config.configured_data_dir;
-    let previous = RuntimeChoice::read(data_dir)?;
+    let recorded = damage::or_set_aside(read_record(data_dir), &agent_dir_in(data_dir))?;
+    let previous = RuntimeChoice::complete(recorded.clone(), data_dir);
     let current = RuntimeChoice {
         format: FORMAT,
         runtime: config.managed_runtime().or(previous.runtime),
@@ -153,11 +177,17 @@ pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
         );
     }
 
-    // A kubelet must also start on a full disk.
-    if current == previous {
+    if recorded.as_ref() == Some(&current) {
         return Ok(());
     }
-    current.write(data_dir)
+    match current.write(data_dir) {
+        // A kubelet must also start on a full disk.
+        Err(error) if current == previous => {
+            tracing::warn!(%error, "failed to record the container runtime");
+            Ok(())
+        }
+        written => written,
+    }
 }
 
 #[cfg(test)]
@@ -188,6 +218,14 @@ mod tests {
             RuntimeChoice::read(data.path()).expect("a record").socket(data.path()),
             config.runtime_endpoint
         );
+
+        std::fs::create_dir_all(data.path().join("agent/runtime")).expect("a directory");
+        std::fs::write(daemon_of(RuntimeKind::Builtin, data.path()).log_file, "").expect("a log");
+        std::fs::write(&file, b"{\xff").expect("a file");
+        assert_eq!(default_runtime(&config).expect("a damaged record"), RuntimeKind::Builtin);
+        remember(&config).await.expect("rebuilt");
+        assert_eq!(std::fs::read_to_string(&file).expect("a record"), fixture.trim_end());
+
         std::fs::write(&file, r#"{"format": 2}"#).expect("a file");
         assert!(default_runtime(&config).expect_err("a newer format").to_string().contains("has format 2"));
     }

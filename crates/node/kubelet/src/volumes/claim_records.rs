@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use host::damage;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use offload::PathExt;
 use pod_rules::volumes::annotation;
@@ -49,10 +50,9 @@ impl ClaimRecord {
     }
 
     fn read_file(file: &Path) -> io::Result<Option<Self>> {
-        match offload::fs::read(file) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            text => Ok(Some(serde_json::from_slice(&text?)?)),
-        }
+        // Setting the volume up again writes a new record.
+        let pod_dir = file.parent().and_then(Path::parent).unwrap_or(file);
+        Ok(damage::or_set_aside(damage::read_json(file, None), pod_dir)?)
     }
 
     pub fn write(&self, pod_dir: &Path, volume: &str) -> io::Result<()> {
@@ -61,7 +61,7 @@ impl ClaimRecord {
         }
 
         host::files::create_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
-        host::files::write_atomic(&record_file(pod_dir, volume), &serde_json::to_vec(self)?, 0o600)
+        files::write_record(&record_file(pod_dir, volume), self)
     }
 }
 

@@ -17,6 +17,7 @@ use crate::archive::{self, FORMAT};
 use crate::flags::{StorageFlags, parse_name};
 use crate::s3::Bucket;
 use crate::save::Installation;
+use crate::space::lacks_space;
 use crate::support::{print_line, run_interruptibly};
 use crate::{directory, restore};
 
@@ -100,6 +101,9 @@ enum SnapshotCommand {
         /// Replace the cluster in the data directory; its files are kept in DATA_DIR/server/replaced-TIME
         #[arg(long)]
         force: bool,
+        /// Restore only this file, such as server/tls/ca.pem, and keep the store; can be repeated
+        #[arg(long, value_name = "FILE", conflicts_with = "force")]
+        only: Vec<PathBuf>,
     },
     /// Delete snapshots from the snapshot directory and from S3
     Delete {
@@ -144,10 +148,14 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         SnapshotCommand::Save { file, name } => save(&installation, file, &name),
         SnapshotCommand::List => list(&installation),
         SnapshotCommand::Verify { snapshot } => verify(&installation, &snapshot),
-        SnapshotCommand::Restore { snapshot, force } => {
+        SnapshotCommand::Restore { snapshot, force, only } => {
             let mut file = open_snapshot(&installation, &snapshot)?;
-            restore::restore(&installation, &mut file, force)
-                .with_context(|| format!("cannot restore {}", snapshot.display()))
+            let restored = if only.is_empty() {
+                restore::restore(&installation, &mut file, force)
+            } else {
+                restore::restore_files(&installation, &mut file, &only)
+            };
+            restored.with_context(|| format!("cannot restore {}", snapshot.display()))
         }
         SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
         SnapshotCommand::Prune { name } => {
@@ -169,7 +177,7 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
             .map_err(|error| anyhow!("a name in S3 {error}"))?;
     }
 
-    let saved = installation.save_from_outside(&path)?;
+    let saved = installation.save_from_outside(&path).map_err(suggest_another_disk)?;
     print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
     if let Some(location) = installation.upload(&saved)? {
         print_line(&format!("uploaded {location}"));
@@ -181,6 +189,13 @@ fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Resul
         );
     }
     Ok(())
+}
+
+fn suggest_another_disk(error: anyhow::Error) -> anyhow::Error {
+    if lacks_space(&error) {
+        return anyhow!("{error:#}. To save it on another disk, run `skiff snapshot save FILE`");
+    }
+    error
 }
 
 /// Opens a snapshot by its path, or by its name in the directory or the bucket.
@@ -201,10 +216,16 @@ fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
         bail!("{text} is not in {prefix}; see --s3-bucket and --s3-folder");
     };
 
-    let mut file = directory::scratch_file(&installation.directory())?;
-    bucket.download(&name, &mut file)?;
-    file.rewind()?;
-    Ok(file)
+    let download_to = |near: &Path| {
+        let mut file = directory::scratch_file(near)?;
+        bucket.download(&name, &mut file)?;
+        file.rewind()?;
+        anyhow::Ok(file)
+    };
+    match download_to(&installation.directory()) {
+        Err(error) if lacks_space(&error) => download_to(&std::env::temp_dir()),
+        downloaded => downloaded,
+    }
 }
 
 fn format_unix_time(seconds: i64) -> String {
@@ -271,11 +292,13 @@ fn local_rows(directory: &Path) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for name in directory::list(directory)? {
         let path = directory.join(&name);
-        let file = File::open(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        let size = file.metadata()?.len().to_string();
+        let read = || {
+            let file = File::open(&path)?;
+            anyhow::Ok((file.metadata()?.len().to_string(), archive::read_header(file)?))
+        };
 
-        match archive::read_header(file) {
-            Ok(header) => rows.push(Row {
+        match read() {
+            Ok((size, header)) => rows.push(Row {
                 name,
                 created: format_unix_time(header.created),
                 size,

@@ -11,6 +11,9 @@ use crate::support::{list_file_names, read_limited};
 /// Contents by path below `DATA_DIR/server`.
 pub(crate) type KeyFiles = BTreeMap<String, Vec<u8>>;
 
+/// Gets the name of a file that cannot be read. Unless it returns the error, the file is left out.
+type OnUnreadable<'a> = &'a mut dyn FnMut(&str, anyhow::Error) -> Result<()>;
+
 /// The keys that encrypt Secrets at rest.
 pub(crate) const STORE_KEYS: &str = "cred/encryption.keys";
 /// The files without which the data is of no use.
@@ -65,18 +68,24 @@ pub(crate) fn require_complete(files: &KeyFiles) -> Result<()> {
 }
 
 /// Reads the files that exist. Symlinks are followed. A manifest that cannot be included is skipped with a warning.
-pub(crate) fn collect(server: &Path) -> Result<KeyFiles> {
+/// `unreadable` decides about any other such file.
+pub(crate) fn collect(server: &Path, unreadable: OnUnreadable<'_>) -> Result<KeyFiles> {
     let mut files = KeyFiles::new();
     for name in SINGLE_FILES.into_iter().chain(DIRECTORIES) {
-        add_recursively(server, name, &mut files)?;
+        add_recursively(server, name, &mut files, unreadable)?;
     }
     Ok(files)
 }
 
-fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+fn add_recursively(
+    server: &Path,
+    name: &str,
+    files: &mut KeyFiles,
+    unreadable: OnUnreadable<'_>,
+) -> Result<()> {
     let path = server.join(name);
     let added = if path.is_directory() && name.split('/').count() < MAX_DEPTH {
-        add_directory(server, name, files)
+        add_directory(server, name, files, unreadable)
     } else if path.is_regular_file() && name != EXCLUDED {
         add_file(&path, name, files)
     } else {
@@ -89,15 +98,21 @@ fn add_recursively(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()
             tracing::warn!("leaving out {}: {error:#}", path.display());
             Ok(())
         }
+        Err(error) if path.is_regular_file() => unreadable(name, error),
         added => added,
     }
 }
 
-fn add_directory(server: &Path, name: &str, files: &mut KeyFiles) -> Result<()> {
+fn add_directory(
+    server: &Path,
+    name: &str,
+    files: &mut KeyFiles,
+    unreadable: OnUnreadable<'_>,
+) -> Result<()> {
     for entry in list_file_names(&server.join(name))? {
         // Hidden entries are temporary files, or directories such as `.git`.
         if !entry.starts_with('.') {
-            add_recursively(server, &format!("{name}/{entry}"), files)?;
+            add_recursively(server, &format!("{name}/{entry}"), files, unreadable)?;
         }
     }
     Ok(())

@@ -18,6 +18,7 @@ mod s3;
 mod save;
 mod server;
 mod source;
+mod space;
 mod support;
 
 pub use flags::{ScheduleFlags, read_passphrase};

@@ -6,12 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use api_machinery::clock::Clock;
 use clap::{Args, Subcommand};
 use data_dir::checks::{self, StoreKind};
+use data_dir::inspection::Inspection;
 use data_dir::layout::{EMBEDDED_STORE, ENCRYPTION_KEYS};
 use data_dir::lock::RoleLock;
 use store::FileDisk;
 use store::repair::Repair;
 use tokio_util::sync::CancellationToken;
 
+use crate::space;
 use crate::support::{
     create_directory, dated_path, print_line, revision_after_recovery, run_interruptibly, sync_directory,
 };
@@ -55,7 +57,13 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
     );
     checks::require_keys(data_dir, &[ENCRYPTION_KEYS], "the embedded store holds data")?;
 
-    let disk = FileDisk::new(&directory)?;
+    let disk = if dry_run {
+        FileDisk::for_reading(&directory)
+    } else {
+        space::require(data_dir, 0).context("nothing was changed")?;
+        Inspection::of_server(data_dir).before_rescue();
+        FileDisk::new(&directory)?
+    };
     let encryption = datastore::load_encryption_keys(data_dir)?;
     let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
         print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
@@ -75,6 +83,7 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         return Ok(());
     }
 
+    space::require(data_dir, repair.kept_bytes()).context("nothing was changed")?;
     let kept = dated_path(&directory, "damaged", &clock);
     keep_damaged_files(&repair, &directory, &kept, &report)?;
 

@@ -4,14 +4,16 @@
 //! marker keeps servers from starting, and the restore can be repeated. What it replaces is kept.
 
 use std::io::{ErrorKind, Seek as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
+use data_dir::inspection::Inspection;
 use data_dir::layout::{CA, EMBEDDED_STORE, RESTORE_MARKER, STORE_KIND_MARKER};
 use data_dir::lock::RoleLock;
+use data_dir::ownership;
 use offload::PathExt;
 use offload::fs::{self, File};
 use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
@@ -19,6 +21,7 @@ use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 use crate::archive::{self, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::save::Installation;
+use crate::space;
 use crate::support::{
     as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
     revision_after_recovery, sync_directory,
@@ -29,6 +32,8 @@ const STATE_DIRECTORIES: [&str; 4] = ["db", "etcd", "history", "rotation"];
 /// Files in them that hold no state.
 const STATELESS: [&str; 3] = ["LOCK", "RESERVE", "lost+found"];
 const REPLACED: &str = "replaced";
+/// What the store needs for an entry besides its value: about its key and its frame.
+const ENTRY_OVERHEAD_BYTES: u64 = 128;
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Restores the snapshot in `file`.
@@ -47,15 +52,30 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
     let server_dir = data_dir.join("server");
-    let existing = key_files::collect(&server_dir)?;
+    let mut unreadable = Vec::new();
+    let existing = key_files::collect(&server_dir, &mut |name, error| {
+        tracing::warn!("{error:#}");
+        unreadable.push(name.to_owned());
+        Ok(())
+    })?;
     let is_resumed = data_dir.join(RESTORE_MARKER).is_present();
     ensure!(
-        force || is_resumed || !is_occupied(data_dir, &existing, &reader.files)?,
+        force || is_resumed || (unreadable.is_empty() && !is_occupied(data_dir, &existing, &reader.files)?),
         "{} already holds a cluster; nothing was changed. --force replaces it, and keeps its files in {}",
         data_dir.display(),
         server_dir.join("replaced-TIME").display()
     );
     let etcd = require_empty_etcd(target, is_resumed)?;
+
+    let contents = contents.unwrap_or_default();
+    let file_bytes: usize = existing.values().chain(reader.files.values()).map(Vec::len).sum();
+    // A resumed restore may hold a part of that space already.
+    if !is_resumed {
+        let store_bytes =
+            if etcd.is_none() { contents.bytes + contents.entries * ENTRY_OVERHEAD_BYTES } else { 0 };
+        space::require(data_dir, store_bytes + file_bytes as u64).context("nothing was changed")?;
+    }
+    Inspection::of_server(data_dir).before_rescue();
 
     let store_dir = data_dir.join(EMBEDDED_STORE);
     let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
@@ -74,13 +94,16 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let had_member =
         server_dir.join("etcd/member.json").is_present() || reader.files.contains_key("tls/etcd/ca.pem");
     let is_embedded = etcd.is_none();
-    replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision).context(
+    let replaced =
+        keep_files(&server_dir, &replaced_dir, existing, &unreadable, &reader.files).and_then(|existing| {
+            replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision)
+        });
+    replaced.context(
         "the restore is incomplete, and no server starts on this data directory until it is run again",
     )?;
     fs::remove_file(data_dir.join(RESTORE_MARKER)).context("cannot remove the restore's marker")?;
     sync_directory(&server_dir)?;
 
-    let contents = contents.unwrap_or_default();
     contents.warn();
     print_line(&format!(
         "restored {} keys of revision {} as revision {revision}",
@@ -96,6 +119,80 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         );
     }
     Ok(())
+}
+
+/// Restores only these files, which are relative to the data directory, and leaves the store as it is.
+pub(crate) fn restore_files(target: &Installation, file: &mut File, wanted: &[PathBuf]) -> Result<()> {
+    let data_dir = &target.data_dir;
+    let passphrase = target.storage.passphrase()?;
+    archive::verify(file, passphrase.as_deref()).context("nothing was changed")?;
+    file.rewind().context("cannot read the snapshot a second time")?;
+    let reader = Reader::open(Box::new(file), passphrase.as_deref())?;
+
+    let mut restored = KeyFiles::new();
+    for path in wanted {
+        let name =
+            path.strip_prefix(data_dir).unwrap_or(path).strip_prefix("server").ok().and_then(Path::to_str);
+        let Some((name, contents)) = name.and_then(|name| reader.files.get_key_value(name)) else {
+            bail!("it has no file {}; pass a path such as {CA}. Nothing was changed", path.display());
+        };
+        restored.insert(name.clone(), contents.clone());
+    }
+
+    let _lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
+    ensure!(
+        ownership::is_skiffs(data_dir),
+        "{} holds no cluster; restore without --only",
+        data_dir.display()
+    );
+    checks::refuse_interrupted_restore(data_dir)?;
+    space::require(data_dir, 0).context("nothing was changed")?;
+
+    let server_dir = data_dir.join("server");
+    let replaced_dir = dated_path(&server_dir, REPLACED, &Clock::system());
+    for (name, contents) in &restored {
+        move_aside(&server_dir, &replaced_dir, name)?;
+        write_key_file(&server_dir, name, contents)?;
+        print_line(&format!("restored server/{name}"));
+    }
+    if replaced_dir.is_present() {
+        print_line(&format!("the previous files are in {}", replaced_dir.display()));
+    }
+    Ok(())
+}
+
+/// Copies all existing files aside, so that the old store keeps its keys. Moves what cannot be copied or is in the way of a
+/// restored file, and returns the files that remain.
+fn keep_files(
+    server_dir: &Path,
+    replaced_dir: &Path,
+    mut existing: KeyFiles,
+    unreadable: &[String],
+    restored: &KeyFiles,
+) -> Result<KeyFiles> {
+    let directories = restored.keys().filter(|name| server_dir.join(name).is_directory());
+    let parents = ["tls", "cred"].into_iter().filter(|name| server_dir.join(name).is_regular_file());
+    for name in unreadable.iter().chain(directories).map(String::as_str).chain(parents) {
+        move_aside(server_dir, replaced_dir, name)?;
+    }
+    existing.retain(|name, _| server_dir.join(name).is_present());
+
+    for (name, contents) in &existing {
+        write_key_file(replaced_dir, name, contents)?;
+    }
+    Ok(existing)
+}
+
+fn move_aside(server_dir: &Path, replaced_dir: &Path, name: &str) -> Result<()> {
+    let path = server_dir.join(name);
+    if path.lstat().is_err() {
+        return Ok(());
+    }
+
+    let target = replaced_dir.join(name);
+    create_directory(target.parent().unwrap_or(replaced_dir))?;
+    fs::rename(&path, &target)
+        .with_context(|| format!("cannot move {} to {}", path.display(), target.display()))
 }
 
 /// Whether a restore would replace anything.
@@ -145,7 +242,7 @@ fn replace_cluster_state(
     block_on(managed_etcd::command::uninstall(data_dir, false))
         .context("cannot stop this server's etcd member")?;
 
-    replace_key_files(&server_dir, replaced_dir, existing, &reader.files)?;
+    replace_key_files(&server_dir, existing, &reader.files)?;
     for name in STATE_DIRECTORIES {
         move_contents(&server_dir.join(name), replaced_dir, name)?;
     }
@@ -169,17 +266,8 @@ fn replace_cluster_state(
     Ok(())
 }
 
-/// Copies all existing files aside, so that the old store keeps its keys, and then installs the snapshot's.
-fn replace_key_files(
-    server_dir: &Path,
-    replaced_dir: &Path,
-    existing: &KeyFiles,
-    restored: &KeyFiles,
-) -> Result<()> {
-    for (name, contents) in existing {
-        write_key_file(replaced_dir, name, contents)?;
-    }
-
+/// Installs the snapshot's files.
+fn replace_key_files(server_dir: &Path, existing: &KeyFiles, restored: &KeyFiles) -> Result<()> {
     for name in existing.keys().filter(|name| !restored.contains_key(*name) && !name.starts_with(MANIFESTS)) {
         let path = server_dir.join(name);
         fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
@@ -200,6 +288,11 @@ fn write_key_file(directory: &Path, name: &str, contents: &[u8]) -> Result<()> {
     Ok(pki::write_private(&path, contents)?)
 }
 
+/// A directory with such a name is in the way of the new store.
+fn is_store_file(name: &str) -> bool {
+    name == "WATERMARK" || Path::new(name).extension().is_some_and(|kind| kind == "log" || kind == "snap")
+}
+
 /// Moves the contents of a directory to `replaced_dir/name`. The directory stays, since it may be a mount point or a symlink; on
 /// another file system they move to a subdirectory of it.
 fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()> {
@@ -207,7 +300,11 @@ fn move_contents(directory: &Path, replaced_dir: &Path, name: &str) -> Result<()
     for entry in list_file_names(directory)? {
         let path = directory.join(&entry);
         // The user may keep snapshots in a subdirectory of `db`, as k3s does.
-        let is_state = if name == "db" { path.is_regular_file() } else { !entry.starts_with(REPLACED) };
+        let is_state = if name == "db" {
+            path.is_regular_file() || is_store_file(&entry)
+        } else {
+            !entry.starts_with(REPLACED)
+        };
         if !is_state || STATELESS.contains(&entry.as_str()) {
             continue;
         }

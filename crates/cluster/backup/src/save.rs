@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use data_dir::checks::{self, StoreKind};
+use data_dir::inspection::{DamagedFile, Inspection};
+use data_dir::kinds::{self, Class};
 use datastore::DatastoreFlags;
 use host::known_mounts::KnownMounts;
 
@@ -14,6 +16,7 @@ use crate::flags::{ScheduleFlags, StorageFlags};
 use crate::key_files;
 use crate::s3::Bucket;
 use crate::source::Source;
+use crate::space::lacks_space;
 use crate::support::{print_line, run_on_blocking_thread};
 
 /// The first part of the names of the snapshots that `skiff upgrade` takes.
@@ -37,6 +40,17 @@ pub(crate) struct SavedSnapshot {
     pub(crate) name: String,
     /// Its revision, entries and size, for messages.
     pub(crate) summary: String,
+}
+
+/// A bad sector in a certificate, which a restored server issues again, must not prevent a snapshot.
+fn skip_if_rebuilt(name: &str, error: anyhow::Error) -> Result<()> {
+    match kinds::classify(&Path::new("server").join(name)) {
+        Some((kind, _)) if kind.class == Class::Rebuilt => {
+            tracing::warn!("leaving out server/{name}: {error:#}");
+            Ok(())
+        }
+        _ => Err(error),
+    }
 }
 
 impl Installation {
@@ -94,25 +108,47 @@ impl Installation {
         let server: SourceOpener<'_> = ("from the running server", &|| Source::from_server(data_dir));
         let files: SourceOpener<'_> = ("from the store's files", &|| Source::from_files(data_dir));
         let etcd: SourceOpener<'_> = ("from etcd", &|| Source::from_etcd(data_dir, &self.datastore));
-        let member: SourceOpener<'_> = ("from etcd's files", &|| Source::from_member_files(data_dir));
+        let member: SourceOpener<'_> = ("from etcd's files", &|| Source::from_member_files(data_dir, None));
+        let member_elsewhere: SourceOpener<'_> = ("from etcd's files, copied beside the snapshot", &|| {
+            Source::from_member_files(data_dir, path.parent())
+        });
+
+        // Its objects may be all that is left to save.
+        if let Some(damaged) = self.find_damaged_key() {
+            tracing::warn!("the snapshot includes a damaged file: {damaged}");
+        }
 
         if is_embedded {
             self.save(path, &[files, server])
-        } else if matches!(managed_etcd::command::datastore(data_dir), Ok(Some(_))) {
+        } else if !managed_etcd::command::has_member_data(data_dir)
+            || matches!(managed_etcd::command::datastore(data_dir), Ok(None))
+        {
+            self.save(path, &[server, etcd])
+        } else if path.starts_with(data_dir) {
             self.save(path, &[server, etcd, member])
         } else {
-            // If the member's record is damaged, the second source reports that.
-            self.save(path, &[server, etcd])
+            // The data directory's disk may be full or read-only.
+            self.save(path, &[server, etcd, member, member_elsewhere])
         }
+    }
+
+    /// A file that a snapshot would hold, and without which a restored server would not start.
+    pub(crate) fn find_damaged_key(&self) -> Option<DamagedFile> {
+        let inspection = Inspection { has_token: true, ..Inspection::of_server(&self.data_dir) };
+        let is_key = |path: &Path| {
+            ["server/tls", "server/cred"].iter().any(|keys| path.starts_with(self.data_dir.join(keys)))
+        };
+        inspection.find().into_iter().find(|file| file.is_refused() && is_key(&file.path))
     }
 
     /// Writes a snapshot from the first source that works.
     pub(crate) fn save(&self, path: &Path, sources: &[SourceOpener<'_>]) -> Result<SavedSnapshot> {
         checks::refuse_interrupted_restore(&self.data_dir)?;
         directory::ensure_unused(path)?;
-        let files = key_files::collect(&self.data_dir.join("server"))?;
-        key_files::require_complete(&files)
-            .with_context(|| format!("{} is not the data directory of a server", self.data_dir.display()))?;
+        let files = key_files::collect(&self.data_dir.join("server"), &mut skip_if_rebuilt)?;
+        key_files::require_complete(&files).with_context(|| {
+            format!("{} is not the data directory of a server, or has lost a key", self.data_dir.display())
+        })?;
         let passphrase = self.storage.passphrase()?;
         if path.starts_with(self.directory()) {
             self.require_disk()?;
@@ -123,9 +159,11 @@ impl Installation {
             let mut revision = 0;
             let mut contents = Contents::default();
             let mut has_begun = false;
+            let mut has_opened = false;
             let written = directory::create(path, &mut |file| {
                 has_begun = true;
                 let source = open()?;
+                has_opened = true;
                 revision = source.revision();
                 let header = Header::new(revision, &self.node, &Clock::system());
                 let mut writer = Writer::begin(file, &header, &files, passphrase.as_deref())?;
@@ -135,6 +173,10 @@ impl Installation {
             });
             let size = match written {
                 Ok(size) => size,
+                // The snapshot's own disk is full.
+                Err(error) if has_opened && lacks_space(&error) => {
+                    return Err(error.context(format!("cannot write {}", path.display())));
+                }
                 Err(error) if has_begun => {
                     failures.push(format!("{origin}: {error:#}"));
                     continue;

@@ -80,6 +80,11 @@ async fn save_from_store(
     let path = installation.next_path(name);
     let store = store.clone();
     let saving = move || {
+        // The retention would replace the snapshots that have the intact file.
+        if let Some(damaged) = installation.find_damaged_key() {
+            return Err(damaged.into());
+        }
+
         // The second attempt covers a compaction during the first.
         let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
         installation.save(&path, &[source, source])

@@ -87,7 +87,7 @@ impl Source {
     pub(crate) fn from_files(data_dir: &Path) -> Result<Source> {
         ensure!(checks::has_embedded_store(data_dir)?, "{} has no embedded store", data_dir.display());
 
-        let disk = FileDisk::new(data_dir.join(EMBEDDED_STORE))?;
+        let disk = FileDisk::for_reading(data_dir.join(EMBEDDED_STORE));
         let encryption = datastore::load_encryption_keys(data_dir)?;
         Ok(Source::Files(Box::new(StoreFiles::open(&disk, &encryption)?)))
     }
@@ -109,9 +109,10 @@ impl Source {
         Source::from_store(&OpenStore::new(&datastore))
     }
 
-    /// Reads the files of this server's member, which may be stopped or waiting for a quorum.
-    pub(crate) fn from_member_files(data_dir: &Path) -> Result<Source> {
-        let etcd = TemporaryEtcd(block_on(MemberCopy::reserve(data_dir))?);
+    /// Reads the files of this server's member, which may be stopped or waiting for a quorum. They are copied, within the data
+    /// directory or to `elsewhere`.
+    pub(crate) fn from_member_files(data_dir: &Path, elsewhere: Option<&Path>) -> Result<Source> {
+        let etcd = TemporaryEtcd(block_on(MemberCopy::reserve(data_dir, elsewhere))?);
         let source = Source::from_one_member(data_dir, &block_on(etcd.0.start())?)?;
 
         tracing::warn!("the snapshot has what this server's member holds, which may lack the newest writes");

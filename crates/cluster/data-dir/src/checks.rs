@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
+use host::damage::FileError;
 use offload::PathExt;
 
 use crate::layout::{CA, EMBEDDED_STORE, NODE_TOKEN, RESTORE_MARKER, STORE_KIND_MARKER};
@@ -34,11 +35,11 @@ pub(crate) fn exists(path: &Path) -> Result<bool> {
     path.try_is_present().with_context(|| format!("cannot read {}", path.display()))
 }
 
-fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>> {
-    match offload::fs::read(path) {
-        Ok(contents) => Ok(Some(contents)),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+fn read_marker(path: &Path) -> Result<Option<Vec<u8>>> {
+    match host::damage::read(path) {
+        // A damaged marker still shows that the directory was used.
+        Err(FileError::Damaged { .. }) => Ok(Some(Vec::new())),
+        read => Ok(read?),
     }
 }
 
@@ -67,7 +68,7 @@ pub fn require_keys(data_dir: &Path, keys: &[&str], evidence: &str) -> Result<()
     if !missing.is_empty() {
         bail!(
             "missing or empty: {}, but {evidence}. New keys would lock out clients or leave Secrets unreadable. Restore \
-             the files from a backup (`skiff snapshot restore`) or copy them from another server of the cluster; for a new cluster, use an empty \
+             the files from a backup (`skiff snapshot restore SNAPSHOT --only FILE`) or copy them from another server of the cluster; for a new cluster, use an empty \
              --data-dir and an empty store",
             missing.join(", ")
         );
@@ -111,7 +112,7 @@ pub fn require_issuers(data_dir: &Path) -> Result<()> {
 pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
     let marker = data_dir.join(STORE_KIND_MARKER);
     let token = data_dir.join(NODE_TOKEN);
-    let recorded = read_if_present(&marker)?;
+    let recorded = read_marker(&marker)?;
 
     // Older versions wrote no marker. A token without this server's own certificate was copied from another server.
     let was_used =
@@ -146,7 +147,7 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
 /// Refuses the embedded store that a move to etcd left behind: nodes would terminate every pod created since.
 pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
     let marker = data_dir.join(STORE_KIND_MARKER);
-    if exists(&marker)? && offload::fs::read(&marker)? == StoreKind::Etcd.marker().as_bytes() {
+    if recorded_store(data_dir)? == Some(StoreKind::Etcd) {
         bail!(
             "{} was last used with etcd. Pass the etcd endpoints again, or remove {} to return to the older embedded store",
             data_dir.display(),
@@ -158,7 +159,7 @@ pub fn refuse_superseded_store(data_dir: &Path) -> Result<()> {
 
 /// The kind of store that the directory was last used with, if that is recorded.
 pub fn recorded_store(data_dir: &Path) -> Result<Option<StoreKind>> {
-    let Some(recorded) = read_if_present(&data_dir.join(STORE_KIND_MARKER))? else { return Ok(None) };
+    let Some(recorded) = read_marker(&data_dir.join(STORE_KIND_MARKER))? else { return Ok(None) };
     Ok([StoreKind::Embedded, StoreKind::Etcd].into_iter().find(|kind| recorded == kind.marker().as_bytes()))
 }
 

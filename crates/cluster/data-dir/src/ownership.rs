@@ -3,13 +3,15 @@
 //! Skiff's files are known by their names, which also works for the directories of earlier versions. A first start records what
 //! already had such a name.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
+use host::damage::{self, Damage, FileError, Format};
 use offload::PathExt;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde_json::json;
 
+use crate::kinds;
 use crate::layout::{ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY, STORE_KIND_MARKER};
 
 /// Marks a directory as Skiff's, and lists the files that were there first.
@@ -66,24 +68,9 @@ const REPLACED_FILES: [&str; 3] =
 /// The directories in which Skiff's entries may be beside those of others.
 pub const MAIN_DIRECTORIES: [&str; 3] = ["agent", "server", "storage"];
 
-/// The entries that Skiff creates, by their directory. A final `*` matches any text.
-const OWN_ENTRIES: [(&str, &str); 4] = [
-    ("", ".skiff-overlay-test-* cpu_manager_state device-plugins pod-resources"),
-    (
-        "agent",
-        "agent.lock agent.log agent.log.1 client-ca.crt cluster-settings.json cni container-runtime.json containerd csi-unstaging \
-         device-resources dns dns-settings.json dns-zone.json etc images known-mounts kube-proxy.kubeconfig kubelet-marker kubelet.kubeconfig \
-         last-restore.json last-start mount-points \
-         network-policy-active node-addresses.json node-path-volumes pki plugins plugins_registry pod-logs pod-manifests pods pulled-images.json \
-         resource-claims runtime self-test.* servers serving-kubelet.crt serving-kubelet.key shutdown.lock start-reserve storage-directories",
-    ),
-    (
-        "server",
-        "cluster-settings.json cred datastore db etcd history known-mounts last-start manifests node-addresses.json node-token programs replaced-* \
-         restore-incomplete rotation snapshots start-reserve tls token",
-    ),
-    ("storage", "pvc-*"),
-];
+/// Where users put files before a first start.
+const USERS_DIRECTORIES: [&str; 5] =
+    ["storage", "server/manifests", "agent/etc", "agent/images", "agent/pod-manifests"];
 
 /// Another program that keeps its data in the directory, and a file that shows it.
 pub fn other_program(data_dir: &Path) -> Option<(&'static str, &'static str)> {
@@ -98,7 +85,7 @@ pub fn other_program(data_dir: &Path) -> Option<(&'static str, &'static str)> {
     None
 }
 
-fn was_used(data_dir: &Path) -> bool {
+pub(crate) fn was_used(data_dir: &Path) -> bool {
     SIGNS_OF_USE.iter().any(|file| data_dir.join(file).is_present())
 }
 
@@ -129,20 +116,25 @@ pub fn refuse_foreign(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The record for a directory that has none yet.
+/// The record for a directory that has none yet, or a damaged one.
 pub struct Claim {
     earlier_files: Vec<String>,
+    damage: Option<Damage>,
 }
 
 impl Claim {
     /// Looks at the directory before Skiff writes to it. `None` if it has a record.
     pub fn prepare(data_dir: &Path) -> Result<Option<Claim>> {
-        if data_dir.join(RECORD).is_present() {
-            return Ok(None);
-        }
+        let damage = match read_record(data_dir) {
+            Err(FileError::Damaged { damage, .. }) => Some(damage),
+            _ if data_dir.join(RECORD).is_present() => return Ok(None),
+            _ => None,
+        };
 
         let mut earlier_files = Vec::new();
-        if !was_used(data_dir) {
+        if damage.is_some() {
+            earlier_files = users_files(data_dir)?;
+        } else if !was_used(data_dir) {
             for entry in entries_with_own_names(data_dir)? {
                 if is_directory(&data_dir.join(&entry)) && !entry.starts_with("storage") {
                     earlier_files.extend(list(data_dir, &entry)?);
@@ -155,14 +147,24 @@ impl Claim {
         // Image archives are handed over to Skiff, usually before its first start.
         let earlier_files = earlier_files.iter().map(|path| path.to_string_lossy().into_owned());
         let is_archive = |path: &str| path.starts_with("agent/images/") && path.contains(".tar");
-        Ok(Some(Claim { earlier_files: earlier_files.filter(|path| !is_archive(path)).collect() }))
+        Ok(Some(Claim { earlier_files: earlier_files.filter(|path| !is_archive(path)).collect(), damage }))
     }
 
     /// Writes the record. A full disk must not prevent a start, so a failure counts only if there are files to protect.
     pub fn record(&self, data_dir: &Path) -> Result<()> {
         let path = data_dir.join(RECORD);
         let text = json!({"format": FORMAT, "earlierFiles": self.earlier_files}).to_string();
-        match host::files::write_atomic(&path, text.as_bytes(), 0o600) {
+        let bytes = damage::with_checksum(text.into_bytes());
+
+        // Until it is replaced, the damaged record protects the same files.
+        if let Some(damage) = &self.damage {
+            if let Err(error) = damage::replace(&path, &bytes, damage, &data_dir.join("agent")) {
+                tracing::warn!(%error, "failed to replace a damaged file");
+            }
+            return Ok(());
+        }
+
+        match host::files::write_atomic(&path, &bytes, 0o600) {
             Err(error) if self.earlier_files.is_empty() => {
                 tracing::warn!(%error, path = %path.display(), "failed to mark the data directory as Skiff's");
                 Ok(())
@@ -174,8 +176,13 @@ impl Claim {
 
 /// The files and directory trees that Skiff created, relative to its data directory, and without the record.
 pub fn own_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
-    let earlier_files = read_earlier_files(data_dir)
-        .with_context(|| format!("cannot read {}", data_dir.join(RECORD).display()))?;
+    let earlier_files = match read_record(data_dir) {
+        Err(error @ FileError::Damaged { .. }) => {
+            tracing::warn!("{error}; keeping all files that may be yours");
+            users_files(data_dir)?
+        }
+        record => record?.map(|record| record.earlier_files).unwrap_or_default(),
+    };
 
     let mut own = Vec::new();
     for entry in entries_with_own_names(data_dir)? {
@@ -204,36 +211,36 @@ pub fn add_on_directories(data_dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(directories)
 }
 
-fn read_earlier_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut record: Value = match offload::fs::read(data_dir.join(RECORD)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        read => serde_json::from_slice(&read?)?,
-    };
-    ensure!(record["format"] == FORMAT, "its format is not {FORMAT}; use the version of Skiff that wrote it");
-    Ok(serde_json::from_value(record["earlierFiles"].take())?)
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Record {
+    earlier_files: Vec<PathBuf>,
+}
+
+fn read_record(data_dir: &Path) -> Result<Option<Record>, FileError> {
+    damage::read_json(&data_dir.join(RECORD), Some(Format("format", FORMAT)))
+}
+
+/// Without the record, any of these may have been there first.
+fn users_files(data_dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for directory in USERS_DIRECTORIES {
+        files.extend(list(data_dir, Path::new(directory))?);
+    }
+    Ok(files)
 }
 
 fn entries_with_own_names(data_dir: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for (directory, patterns) in OWN_ENTRIES {
-        for entry in list(data_dir, Path::new(directory))? {
-            let name = entry.file_name().unwrap_or_default().to_string_lossy();
-            if matches_any(&name, patterns) {
-                found.push(entry);
-            }
-        }
+    let mut found = list(data_dir, Path::new(""))?;
+    found.retain(|entry| {
+        entry != Path::new(RECORD) && !MAIN_DIRECTORIES.iter().any(|main| entry == Path::new(main))
+    });
+    for directory in MAIN_DIRECTORIES {
+        found.extend(list(data_dir, Path::new(directory))?);
     }
+
+    found.retain(|entry| kinds::is_own_entry(entry));
     Ok(found)
-}
-
-fn matches_any(name: &str, patterns: &str) -> bool {
-    // An interrupted write leaves `.NAME.new`.
-    let name = name.strip_prefix('.').and_then(|name| name.strip_suffix(".new")).unwrap_or(name);
-
-    patterns.split(' ').any(|pattern| match pattern.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => name == pattern,
-    })
 }
 
 fn is_directory(path: &Path) -> bool {
@@ -262,7 +269,14 @@ mod tests {
     fn a_record_of_format_1_protects_earlier_files() {
         let data = tempfile::tempdir().expect("a directory");
         let own = ["server/manifests/traefik.yaml", "storage/pvc-2_default_new", "agent/.servers.new"];
-        let others = ["server/manifests/mine.yaml", "storage/pvc-1_default_old", "server/notes", "photo"];
+        let others = [
+            "server/manifests/mine.yaml",
+            "storage/pvc-1_default_old",
+            "server/notes",
+            "server/manifests.new",
+            "agent/notes",
+            "photo",
+        ];
         for file in own.iter().chain(&others) {
             pki::write_private(&data.path().join(file), b"").expect("a file");
         }
@@ -274,6 +288,16 @@ mod tests {
 
         std::fs::write(data.path().join(RECORD), r#"{"format":2}"#).expect("a record");
         own_files(data.path()).expect_err("an unknown format");
+
+        std::fs::write(data.path().join(RECORD), "{").expect("a record");
+        for _ in ["damaged", "rebuilt"] {
+            let found = own_files(data.path()).expect("listed");
+            assert!(found.iter().all(|path| path.starts_with("agent")), "{found:?}");
+            if let Some(claim) = Claim::prepare(data.path()).expect("readable") {
+                claim.record(data.path()).expect("replaced");
+            }
+        }
+        assert!(read_record(data.path()).is_ok());
     }
 
     #[test]

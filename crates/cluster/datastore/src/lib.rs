@@ -1,5 +1,6 @@
 //! Opens the control plane's store: the embedded one in the data directory, or an etcd that several servers share.
 
+mod damage;
 mod etcd;
 mod identity;
 mod providers;
@@ -24,6 +25,8 @@ use sha2::{Digest as _, Sha256};
 use store::{
     EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, FileDisk, Options, Store, StoreError,
 };
+
+pub use crate::damage::{load_encryption_keys, verify_files};
 
 /// How long to wait for an etcd that is still starting.
 const ETCD_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -346,12 +349,6 @@ fn warn_of_unused_store(data_dir: &Path) {
     }
 }
 
-/// The data directory's encryption keys, which are created if they are missing.
-pub fn load_encryption_keys(data_dir: &Path) -> Result<Encryption> {
-    let random = store::system_random();
-    Ok(Encryption::from_key_file(&data_dir.join(ENCRYPTION_KEYS), providers::encrypted_prefixes(), &random)?)
-}
-
 /// The cluster's ID: the hash of its CA certificate.
 pub fn identity(ca: &str) -> Result<String> {
     let certificate =
@@ -378,8 +375,9 @@ fn open_embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
     let disk = FileDisk::new(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
 
     let options = Options { encryption, ..Options::default() };
-    let store = EmbeddedStore::open(Arc::new(disk), options).context("cannot open the store")?;
-    Ok(Arc::new(store))
+    let store =
+        EmbeddedStore::open(Arc::new(disk), options).map_err(|error| damage::blame_keys(error, data_dir));
+    Ok(Arc::new(store.context("cannot open the store")?))
 }
 
 #[cfg(test)]

@@ -18,6 +18,7 @@ use api_machinery::shell::ShellCommand;
 use clap::{Args, ValueEnum};
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Node;
+use offload::PathExt;
 use pod_rules::node_status::is_ready;
 use small_code::SpawnBoxed;
 
@@ -266,7 +267,11 @@ async fn load_or_bootstrap_credentials(
     // Without a token, the reason for needing one is the error.
     let token = flags.token()?.context(problem)?;
     let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
-    let has_joined_before = stored.is_some_and(|(pair, _)| !is_valid(&pair, base));
+    let has_joined_before = match stored {
+        Some((pair, _)) => !is_valid(&pair, base),
+        // The start has set one of the two aside as damaged.
+        None => path.is_present() || authority_path.is_present(),
+    };
     let Some((pair, authority)) = bootstrap(server, &token, &node.name, has_joined_before, base).await?
     else {
         return Ok(None);
@@ -356,7 +361,7 @@ async fn wait_until_not_ready(nodes: &Api<Node>, name: &str) -> Result<()> {
         }
         if poll == 0 {
             tracing::info!(
-                "this node's certificate has expired; it joins again with its token once its Node is NotReady, in about a minute"
+                "this node's certificate has expired or is lost; it joins again with its token once its Node is NotReady, in about a minute"
             );
         }
         tokio::time::sleep(POLL_INTERVAL).await;

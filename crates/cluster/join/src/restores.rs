@@ -57,7 +57,9 @@ impl Position {
     }
 
     fn write(&self, path: &Path) -> Result<()> {
-        Ok(pki::write_if_changed(path, &(serde_json::to_string(self)? + "\n"))?)
+        // A changed digit in the revision would make every server seem to be from before the restore.
+        let text = String::from_utf8(host::damage::with_checksum(serde_json::to_vec(self)?))?;
+        Ok(pki::write_if_changed(path, &text)?)
     }
 }
 
@@ -159,8 +161,10 @@ mod tests {
         assert!(accepts(path, "a", 5_000_000) && accepts(path, "a", 7), "there was no restore");
 
         assert!(accepts(path, "a", RESTORED));
-        let written = std::fs::read_to_string(path.join(FILE)).expect("a record");
-        assert_eq!(written, include_str!("../../../testing/e2e/fixtures/node-state/last-restore.json"));
+        let fixture = include_str!("../../../testing/e2e/fixtures/node-state/last-restore.json");
+        let written = std::fs::read(path.join(FILE)).expect("a record");
+        assert_eq!(written, host::damage::with_checksum(fixture.trim_end().into()));
+        std::fs::write(path.join(FILE), fixture).expect("an earlier release's record");
         assert!(!accepts(path, "a", 5_000_000));
         assert!(accepts(path, "a", RESTORED + 9) && accepts(path, "a", RESTORED), "a cache may lag");
 

@@ -223,10 +223,7 @@ pub async fn create_node_token(
     token: &str,
 ) -> Result<()> {
     let path = data_dir.join(NODE_TOKEN);
-    if let Ok(found) = path.stat() {
-        if found.len() == 0 {
-            tracing::warn!(path = %path.display(), "the node token is empty; remove the file to have a new one created");
-        }
+    if path.is_present() {
         return Ok(());
     }
 

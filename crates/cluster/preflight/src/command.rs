@@ -30,7 +30,7 @@ impl CheckConfigFlags {
 
 /// The findings by topic.
 async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
-    let (names, firewall) = tokio::join!(names::check(setup), firewall::check(setup));
+    let (names, firewall) = tokio::join!(names::check(setup), firewall::check(setup, firewall::Traffic::PodsAndNodes));
 
     let mut topics = vec![("privileges", privileges::check(setup)), ("programs", programs::check(setup))];
     if let Some(node) = &setup.node {
@@ -43,18 +43,19 @@ async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
     topics
 }
 
-/// Prints every finding. `settings` is the result of validating the flags, as a start does.
+/// Prints every finding. `settings` is the result of validating the flags, as a start does, and `files` has the
+/// damaged ones of the data directory.
 ///
 /// # Errors
 /// A check failed.
-pub async fn check_config(setup: &Setup, settings: Result<()>) -> Result<()> {
+pub async fn check_config(setup: &Setup, settings: Result<()>, files: Vec<Finding>) -> Result<()> {
     let role = if setup.api_server.is_some() { "server" } else { "agent" };
     let settings = match settings {
         Ok(()) => Finding::passed(format!("the settings of skiff {role} are valid")),
         Err(error) => Finding::failure(format!("{error:#}"), "Correct the flag or the configuration file."),
     };
 
-    let mut topics = vec![("settings", vec![settings])];
+    let mut topics = vec![("settings", vec![settings]), ("files", files)];
     topics.extend(run_checks(setup).await);
     // A start leaves these to the node's self-test.
     if let Some(node) = &setup.node {
@@ -135,10 +136,9 @@ pub fn container_problems(setup: &Setup) -> Vec<Finding> {
 
 /// The firewalls that have no rule for the pods, or with `between_nodes` also none for Skiff's ports.
 pub async fn firewall_problems(setup: &Setup, between_nodes: bool) -> Vec<Finding> {
-    let mut findings = firewall::check(setup).await;
-    findings.retain(|finding| {
-        finding.remedy.is_some() && (between_nodes || finding.message.contains(firewall::NO_RULE_FOR_PODS))
-    });
+    let traffic = if between_nodes { firewall::Traffic::PodsAndNodes } else { firewall::Traffic::Pods };
+    let mut findings = firewall::check(setup, traffic).await;
+    findings.retain(|finding| finding.remedy.is_some());
     findings
 }
 

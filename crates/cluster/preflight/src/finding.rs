@@ -35,11 +35,13 @@ impl Finding {
         Self { status: Status::Unknown, message: message.into(), remedy: None }
     }
 
-    pub(crate) fn warning(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+    /// Some features may not work.
+    pub fn warning(message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { status: Status::Warning, message: message.into(), remedy: Some(remedy.into()) }
     }
 
-    pub(crate) fn failure(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+    /// The server or its pods will not work.
+    pub fn failure(message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { status: Status::Failure, ..Self::warning(message, remedy) }
     }
 

@@ -282,10 +282,17 @@ impl ServerCertificates {
 
     fn write_data_dir(&mut self) -> Result<()> {
         self.pki.save()?;
-        let pki = &self.pki;
-        let Settings { data_dir, url, agent_url, .. } = &self.settings;
-        pki.write_kubeconfigs(url)?;
+        self.pki.write_kubeconfigs(&self.settings.url)?;
+        self.write_agent_files()?;
 
+        let Self { pki, settings, .. } = self;
+        join::token_command::repin_node_token(&settings.data_dir, pki.signing_ca(), &pki.ca_lineage())
+    }
+
+    /// Writes the agent's credentials, unless they are intact.
+    pub(crate) fn write_agent_files(&self) -> Result<()> {
+        let pki = &self.pki;
+        let Settings { data_dir, agent_url, .. } = &self.settings;
         if let Some(url) = agent_url {
             let files = AgentFiles::below(data_dir);
             let serving = pki.kubelet_serving();
@@ -296,8 +303,7 @@ impl ServerCertificates {
             write_if_changed(&files.serving_key, &serving.key_pem())?;
             write_if_changed(&files.client_ca, pki.ca_certificate())?;
         }
-
-        join::token_command::repin_node_token(data_dir, pki.signing_ca(), &pki.ca_lineage())
+        Ok(())
     }
 }
 

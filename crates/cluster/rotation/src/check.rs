@@ -5,6 +5,9 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use api_machinery::clock::rfc3339;
 use api_machinery::terminal::escape;
+use data_dir::inspection::Inspection;
+use data_dir::kinds::Role;
+use host::damage::FileError;
 use jiff::Timestamp;
 use pki::rotation::{CertificateInfo, certificates};
 use serde::Serialize;
@@ -57,20 +60,27 @@ impl Row {
 
 /// A row for each leaf certificate, and for each CA of a bundle.
 pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
+    let server = Inspection::of_server(data_dir);
+    let mut damaged = server.find();
+    damaged.extend(Inspection { role: Role::Agent, ..server }.find());
+
     let mut rows = Vec::new();
     for directory in DIRECTORIES {
         for name in list_certificate_files(&data_dir.join(directory))? {
             let file = format!("{directory}/{name}");
             let path = data_dir.join(&file);
-            let bytes =
-                offload::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let bytes = match host::damage::read(&path) {
+                Err(FileError::Damaged { .. }) => Vec::new(),
+                read => read?.unwrap_or_default(),
+            };
             let mut found = certificates(&String::from_utf8_lossy(&bytes));
             if !name.ends_with("ca.pem") && !name.ends_with("ca.crt") {
                 found.truncate(1);
             }
 
-            if found.is_empty() {
+            if found.is_empty() || damaged.iter().any(|damaged| damaged.path == path) {
                 rows.push(Row::damaged(&file));
+                continue;
             }
             rows.extend(found.iter().map(|der| Row::new(&file, der, now)));
         }

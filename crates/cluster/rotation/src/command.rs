@@ -10,6 +10,7 @@ use api_machinery::entropy::Entropy;
 use api_machinery::terminal::{self, escape};
 use clap::{Args, Subcommand, ValueEnum};
 use data_dir::checks::{StoreKind, recorded_store};
+use data_dir::inspection::Inspection;
 use data_dir::layout::{CA, ENCRYPTION_KEYS, SERVER_TLS};
 use offload::PathExt;
 use pki::Stage;
@@ -239,9 +240,13 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
     }
 
     let mut rotations = Vec::new();
+    let mut unreadable = None;
     if data_dir.join(CA).is_present() {
         for kind in [KeyKind::Authority, KeyKind::ServiceAccount] {
-            rotations.push(Status::read(data_dir, kind, false).await?);
+            match Status::read(data_dir, kind, false).await {
+                Ok(status) => rotations.push(status),
+                Err(error) => unreadable = Some(error),
+            }
         }
     }
 
@@ -256,7 +261,7 @@ async fn check(data_dir: &Path, output: Output) -> Result<()> {
 
     let unusable = rows.iter().filter(|row| !row.is_usable()).count();
     ensure!(unusable == 0, "certificates that are expired, not valid yet or damaged: {unusable}");
-    Ok(())
+    unreadable.map_or(Ok(()), Err)
 }
 
 async fn encryption_status(data_dir: &Path, output: Output) -> Result<()> {
@@ -295,6 +300,7 @@ async fn reissue(data_dir: &Path, services: &[String], timeout: Duration) -> Res
         return reissue_on_agent(data_dir, files, timeout).await;
     }
 
+    Inspection::of_server(data_dir).before_rescue();
     let session = Session::open(data_dir)?;
     let now = Clock::system().now();
     let entropy = Entropy::from_os();

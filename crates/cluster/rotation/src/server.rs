@@ -20,6 +20,7 @@ use crate::steps::{self, KeyFiles, KeyKind, Step};
 
 /// How often the server looks for a request, and for a step that another server has taken.
 const IDLE_INTERVAL: Duration = Duration::from_secs(2);
+const AGENT_FILES_INTERVAL: Duration = Duration::from_secs(30);
 /// The interval for [`ACTIVE_PERIOD`] after either was found, since the next step usually follows.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(100);
 const ACTIVE_PERIOD: Duration = Duration::from_secs(20);
@@ -46,6 +47,7 @@ struct Rotator {
     applied: KeyFiles,
     peers: Option<Peers>,
     active_until: Instant,
+    agent_files_checked: Instant,
 }
 
 /// Runs until shutdown. What fails is logged and repeated. The client of `context` has all permissions, and `store` is the
@@ -72,6 +74,7 @@ pub async fn run(
         applied: steps::read_key_files(&data_dir)?,
         peers: config.shared_store.then(|| Peers::new(dependencies.store.clone(), own.clone())),
         active_until: Instant::now(),
+        agent_files_checked: Instant::now(),
         certificates,
         dependencies,
         data_dir,
@@ -102,8 +105,9 @@ impl Rotator {
             self.certificates.renew_if_due();
             let followed = self.follow_peers().await;
             let served = self.serve_request().await;
+            let mended = self.mend_agent_files();
 
-            let error = match followed.and(served) {
+            let error = match followed.and(served).and(mended) {
                 // The API server reports an etcd that is down.
                 Err(error) if !is_store_down(&error) => Some(format!("{error:#}")),
                 _ => None,
@@ -116,6 +120,15 @@ impl Rotator {
             let interval = if Instant::now() < self.active_until { ACTIVE_INTERVAL } else { IDLE_INTERVAL };
             tokio::time::sleep(interval.min(self.certificates.check_interval())).await;
         }
+    }
+
+    /// An agent that restarts cannot wait for its server's next start.
+    fn mend_agent_files(&mut self) -> Result<()> {
+        if self.agent_files_checked.elapsed() < AGENT_FILES_INTERVAL {
+            return Ok(());
+        }
+        self.agent_files_checked = Instant::now();
+        self.certificates.write_agent_files()
     }
 
     async fn follow_peers(&mut self) -> Result<()> {

@@ -159,7 +159,7 @@ impl ClusterSettings {
 
     fn read(path: &Path) -> Option<Self> {
         let bytes = offload::fs::read(path).ok()?;
-        if let Ok(mut copy) = serde_json::from_slice::<Value>(&bytes)
+        if let Ok(mut copy) = host::damage::decode_json::<Value>(path, &bytes, None)
             && copy["format"] == COPY_FORMAT
             && let Ok(values) = serde_json::from_value(copy["settings"].take())
         {
@@ -172,7 +172,7 @@ impl ClusterSettings {
 
     fn save(&self, path: &Path) -> Result<()> {
         let text = json!({"format": COPY_FORMAT, "settings": self.0}).to_string();
-        host::files::write_atomic(path, text.as_bytes(), 0o600)
+        host::files::write_atomic(path, &host::damage::with_checksum(text.into_bytes()), 0o600)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 

@@ -100,6 +100,7 @@ const LOCK: &str = "LOCK";
 #[derive(Clone, Debug)]
 pub struct FileDisk {
     directory: PathBuf,
+    may_write: bool,
 }
 
 impl FileDisk {
@@ -109,7 +110,12 @@ impl FileDisk {
         if !directory.is_directory() {
             create_durably(&directory)?;
         }
-        Ok(FileDisk { directory })
+        Ok(FileDisk { directory, may_write: true })
+    }
+
+    /// Opens the files of an existing directory only for reading, which also works on a disk that has become read-only.
+    pub fn for_reading(directory: impl Into<PathBuf>) -> FileDisk {
+        FileDisk { directory: directory.into(), may_write: false }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -145,9 +151,10 @@ impl Disk for FileDisk {
 
     fn lock(&self) -> Result<Box<dyn DiskLock>, LockError> {
         let created = if self.path(LOCK).is_present() { None } else { Some(self.path(LOCK)) };
+        let writes = self.may_write || created.is_some();
         let mut options = owner_only_options();
         let mut file =
-            options.read(true).write(true).create(true).open(self.path(LOCK)).map_err(LockError::Io)?;
+            options.read(true).write(writes).create(writes).open(self.path(LOCK)).map_err(LockError::Io)?;
 
         match file.try_lock() {
             Ok(()) => {}
@@ -179,7 +186,7 @@ impl Disk for FileDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        Ok(Box::new(RealFile(owner_only_options().read(true).write(true).open(self.path(name))?)))
+        Ok(Box::new(RealFile(owner_only_options().read(true).write(self.may_write).open(self.path(name))?)))
     }
 
     fn create(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {

@@ -87,6 +87,11 @@ impl Repair {
         self.items.keys().map(|key| &**key)
     }
 
+    /// The size of those keys and their values.
+    pub fn kept_bytes(&self) -> u64 {
+        self.items.values().map(|item| (item.key.len() + item.value.len()) as u64).sum()
+    }
+
     /// Writes the repaired store at a new, higher revision, and then removes [`files`](Repair::files). If it is
     /// interrupted, the store either opens or can be repaired again.
     pub fn apply(

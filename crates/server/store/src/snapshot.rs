@@ -217,11 +217,10 @@ pub(crate) fn scan(
 pub(crate) fn decode_error(error: DecodeError, path: &str, offset: u64) -> StoreError {
     match error {
         DecodeError::Malformed(what) => StoreError::corrupt(path, offset, what),
-        DecodeError::Undecipherable { key } => {
-            let what =
-                format!("failed to decrypt the value of {key}: the value or its encryption key has changed");
-            StoreError::corrupt(path, offset, what)
-        }
+        // The record has matched its checksum. Taking it for corrupt would let a repair drop every Secret.
+        DecodeError::Undecipherable { key } => StoreError::Encryption(format!(
+            "failed to decrypt the value of {key} in {path}: its encryption key has changed"
+        )),
         DecodeError::UnknownKey { key, id } => StoreError::UnknownEncryptionKey { key, key_id: id },
     }
 }

@@ -9,7 +9,7 @@ use preflight::{CheckConfigFlags, Node, Runtime, Setup};
 
 use crate::cli::{self, Command, Flags};
 use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
-use crate::{agent, server};
+use crate::{agent, damaged_files, server};
 
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     let (line, _) = cli::stock_command_line(flags.command_line().into_iter());
@@ -17,7 +17,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
         tracing::warn!("{warning}");
     }
 
-    let (validation, setup, node) = match Flags::parse_from(line.words).command {
+    let (validation, setup, files, node) = match Flags::parse_from(line.words).command {
         Command::Server(flags) => {
             let ha =
                 managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
@@ -28,12 +28,17 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
             {
                 tracing::warn!("{error:#}");
             }
-            (ha.and_then(|()| server::validate(&flags)), flags.setup()?, flags.node)
+            (
+                ha.and_then(|()| server::validate(&flags)),
+                flags.setup()?,
+                damaged_files::of_server(&flags),
+                flags.node,
+            )
         }
         Command::Agent(mut flags) => {
             let knows_cidrs = agent::validate(&mut flags);
             let setup = flags.setup(matches!(knows_cidrs, Ok(true)))?;
-            (knows_cidrs.map(drop), setup, flags.node)
+            (knows_cidrs.map(drop), setup, damaged_files::of_agent(&flags), flags.node)
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
@@ -50,7 +55,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
         Some(missing) => Err(missing.context("the data directory lacks its disk")),
         None => ownership,
     };
-    preflight::check_config(&setup, ownership.and(validation).and(registries_check)).await
+    preflight::check_config(&setup, ownership.and(validation).and(registries_check), files).await
 }
 
 impl ServerFlags {

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use api_machinery::clock::Clock;
+use data_dir::inspection::Inspection;
 use data_dir::layout::{CA, EMBEDDED_STORE};
 use futures::future::LocalBoxFuture;
 use host::disk_reserve::DiskReserve;
@@ -38,6 +39,7 @@ pub trait RoleFlags {
     const ROLE: &str;
     fn node(&mut self) -> &mut Recorded<NodeFlags>;
     fn needs(&self) -> HostNeeds;
+    fn files(&self) -> Inspection<'_>;
 }
 
 /// Waits for the host, and then runs the components that `start` returns until shutdown.
@@ -49,6 +51,7 @@ pub async fn run<F: RoleFlags>(
     let host_is_ready = async {
         // The other needs depend on what is on the disk.
         wait_for_disks(&flags.node().data_dir, F::ROLE).await;
+        flags.files().before_start()?;
         flags.needs().wait(flags.node()).await
     };
     let Some(tracker) = shutdown.run_until_cancelled(host_is_ready).await else { return Ok(()) };
@@ -74,6 +77,10 @@ impl RoleFlags for ServerFlags {
         &mut self.node
     }
 
+    fn files(&self) -> Inspection<'_> {
+        self.inspection()
+    }
+
     fn needs(&self) -> HostNeeds {
         let node = &self.node;
         let mut listen_addresses =
@@ -91,6 +98,10 @@ impl RoleFlags for AgentFlags {
 
     fn node(&mut self) -> &mut Recorded<NodeFlags> {
         &mut self.node
+    }
+
+    fn files(&self) -> Inspection<'_> {
+        self.inspection()
     }
 
     fn needs(&self) -> HostNeeds {

@@ -15,6 +15,9 @@ pub fn read(path: &Path) -> Result<Option<String>, PkiError> {
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             Err(PkiError::Damaged { path: path.to_owned(), why: "it is not text".to_owned() })
         }
+        Err(error) if error.kind() == io::ErrorKind::IsADirectory => {
+            Err(PkiError::damaged(path, "it is a directory"))
+        }
         Err(error) => Err(PkiError::File { path: path.to_owned(), error }),
     }
 }

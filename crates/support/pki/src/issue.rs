@@ -19,7 +19,7 @@ use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::error::PkiError;
-use crate::{files, subject};
+use crate::{files, integrity, subject};
 
 const DAY: i64 = 24 * 3600;
 const CA_DAYS: i64 = 3650;
@@ -384,17 +384,18 @@ impl CertificateSpec {
             && found.issuer() == ca.subject()
             && authority_key_id(&found).is_some()
             && authority_key_id(&found) == subject_key_id(&ca)
+            && !integrity::is_damaged(certificate, std::slice::from_ref(authority.certificate()))
     }
 }
 
-fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+pub(crate) fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(key) => key.key_identifier.as_ref().map(|key| key.0.to_vec()),
         _ => None,
     })
 }
 
-fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+pub(crate) fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(key) => Some(key.0.to_vec()),
         _ => None,

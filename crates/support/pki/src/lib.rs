@@ -6,6 +6,7 @@ mod cluster;
 mod error;
 mod etcd;
 mod files;
+pub mod integrity;
 mod issue;
 pub mod jwt;
 mod key_file;

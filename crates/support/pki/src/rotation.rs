@@ -107,7 +107,10 @@ pub fn reissue(
     entropy: &Entropy,
 ) -> Result<bool, PkiError> {
     with_issuer(directory, now, entropy, |mut issuer| {
-        let found = certificates(&crate::files::read(&issuer.path(name))?.unwrap_or_default());
+        let found = match crate::files::read(&issuer.path(name)) {
+            Err(PkiError::Damaged { .. }) => return Ok(false),
+            text => certificates(&text?.unwrap_or_default()),
+        };
         let Some(old) = found.first() else { return Ok(false) };
         let (Some(spec), Some(info)) = (CertificateSpec::of(old), CertificateInfo::of(old)) else {
             return Ok(false);

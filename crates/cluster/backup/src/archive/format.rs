@@ -71,11 +71,14 @@ pub struct Contents {
     pub provider_encrypted: u64,
     /// Values that the server could not read.
     pub unreadable: u64,
+    /// The size of all values.
+    pub bytes: u64,
 }
 
 impl Contents {
     pub(super) fn count(&mut self, value: &[u8]) {
         self.entries += 1;
+        self.bytes += value.len() as u64;
         self.provider_encrypted += u64::from(value.starts_with(b"k8s:enc:"));
         self.unreadable += u64::from(store::unreadable::reason(value).is_some());
     }

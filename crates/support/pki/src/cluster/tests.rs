@@ -201,3 +201,21 @@ async fn a_clock_from_before_the_ca_replaces_no_certificate() {
     pki.renew(&Clock::simulated(Timestamp::UNIX_EPOCH), &Entropy::from_os()).expect_err("the clock is wrong");
     assert_eq!(pki.server().certificate(), &working);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_changed_signature_is_damage() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let first = load(dir.path(), &names(), 0).expect("made");
+    let path = dir.path().join("server/tls/server.pem");
+    let check = |text: &str| crate::integrity::check_credential(text, first.ca_certificate(), &path);
+    check(&first.server().to_file()).expect("intact");
+
+    let mut changed = first.server().certificate().to_vec();
+    *changed.last_mut().expect("a signature") ^= 1;
+    let text = issue::certificate_pem(&changed) + &first.server().key_pem();
+    assert!(matches!(check(&text), Err(PkiError::Damaged { .. })));
+
+    fs::write(&path, text).expect("written");
+    let second = load(dir.path(), &names(), 1).expect("reissued");
+    check(&second.server().to_file()).expect("intact again");
+}

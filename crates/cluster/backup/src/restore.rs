@@ -18,7 +18,7 @@ use offload::PathExt;
 use offload::fs::{self, File};
 use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 
-use crate::archive::{self, Reader};
+use crate::archive::{self, Contents, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::save::Installation;
 use crate::space;
@@ -52,12 +52,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     let mut lock = RoleLock::acquire(data_dir, "server").context("stop the server first")?;
     let server_dir = data_dir.join("server");
-    let mut unreadable = Vec::new();
-    let existing = key_files::collect(&server_dir, &mut |name, error| {
-        tracing::warn!("{error:#}");
-        unreadable.push(name.to_owned());
-        Ok(())
-    })?;
+    let (existing, unreadable) = collect_existing(&server_dir)?;
     let is_resumed = data_dir.join(RESTORE_MARKER).is_present();
     ensure!(
         force || is_resumed || (unreadable.is_empty() && !is_occupied(data_dir, &existing, &reader.files)?),
@@ -68,12 +63,11 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let etcd = require_empty_etcd(target, is_resumed)?;
 
     let contents = contents.unwrap_or_default();
-    let file_bytes: usize = existing.values().chain(reader.files.values()).map(Vec::len).sum();
-    // A resumed restore may hold a part of that space already.
+    // A resumed restore may hold a part of the space already.
     if !is_resumed {
-        let store_bytes =
-            if etcd.is_none() { contents.bytes + contents.entries * ENTRY_OVERHEAD_BYTES } else { 0 };
-        space::require(data_dir, store_bytes + file_bytes as u64).context("nothing was changed")?;
+        let entries = if etcd.is_none() { contents } else { Contents::default() };
+        space::require(data_dir, bytes_needed(entries, &existing, &reader.files))
+            .context("nothing was changed")?;
     }
     Inspection::of_server(data_dir).before_rescue();
 
@@ -119,6 +113,22 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         );
     }
     Ok(())
+}
+
+/// The files that a restore replaces, and the names of those that cannot be read.
+fn collect_existing(server_dir: &Path) -> Result<(KeyFiles, Vec<String>)> {
+    let mut unreadable = Vec::new();
+    let existing = key_files::collect(server_dir, &mut |name, error| {
+        tracing::warn!("{error:#}");
+        unreadable.push(name.to_owned());
+        Ok(())
+    })?;
+    Ok((existing, unreadable))
+}
+
+fn bytes_needed(store: Contents, existing: &KeyFiles, restored: &KeyFiles) -> u64 {
+    let file_bytes: usize = existing.values().chain(restored.values()).map(Vec::len).sum();
+    store.bytes + store.entries * ENTRY_OVERHEAD_BYTES + file_bytes as u64
 }
 
 /// Restores only these files, which are relative to the data directory, and leaves the store as it is.

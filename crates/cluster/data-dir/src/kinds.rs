@@ -106,7 +106,7 @@ const STORE: Class = Class::Precious(Remedy::Other("Run `skiff store repair`, or
 const MEMBER: Class = Class::Precious(Remedy::Other(MEMBER_REMEDY));
 /// The remedy for the lost files of an etcd member.
 pub const MEMBER_REMEDY: &str = "If other servers have a quorum, run `skiff etcd remove` on one of them, move server/etcd away and \
-    join again. Otherwise run `skiff snapshot save`, and then `skiff snapshot restore --force`";
+    join again. Otherwise try `skiff snapshot save`, and restore the newest snapshot with `skiff snapshot restore --force`";
 const FRONT_PROXY_CA: Class = Class::Precious(Remedy::Other(
     "Restore it from a backup with `skiff snapshot restore SNAPSHOT --only server/tls/front-proxy-ca.pem`. Or remove it and \
      front-proxy-client.pem to have both created again, and then restart aggregated API servers",
@@ -253,7 +253,8 @@ const SANDBOXES_AND_CONTAINERS: &str = "agent/runtime/*/*/record agent/runtime/*
     agent/runtime/*/*/pid agent/runtime/*/*/init agent/runtime/*/*/monitor.sock agent/runtime/*/*/seccomp.bpf \
     agent/runtime/sandboxes/*/network.json agent/runtime/sandboxes/*/*/network.json agent/runtime/sandboxes/*/hostname \
     agent/runtime/sandboxes/*/hosts agent/runtime/sandboxes/*/resolv.conf agent/runtime/sandboxes/*/netns \
-    agent/runtime/sandboxes/*/userns agent/runtime/sandboxes/*/damaged/** agent/runtime/containers/*/resources.json \
+    agent/runtime/sandboxes/*/userns agent/runtime/sandboxes/*/damaged/** agent/runtime/containers/*/damaged/** \
+    agent/runtime/containers/*/resources.json \
     agent/runtime/containers/*/work/** agent/runtime/execs/** agent/runtime/oci/** agent/runtime/damaged/**";
 
 impl Kind {

@@ -77,6 +77,15 @@ fn mend_certificates(files: &MemberFiles, record: &MemberRecord) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the member has exited because its data is damaged.
+pub fn check_data(data_dir: &Path) -> Result<()> {
+    let files = MemberFiles::new(data_dir);
+    match exit::damage(&files) {
+        Some(damage) if process::find_running(&files)?.is_none() => bail!(damage),
+        _ => Ok(()),
+    }
+}
+
 /// Whether this data directory has the data of a member, even if its record is lost.
 pub fn has_member_data(data_dir: &Path) -> bool {
     MemberFiles::new(data_dir).has_data()

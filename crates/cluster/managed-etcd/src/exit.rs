@@ -2,6 +2,7 @@
 
 use std::io::{Read as _, Seek as _, SeekFrom};
 
+use data_dir::kinds::MEMBER_REMEDY;
 use offload::fs::File;
 use supervisor::{Failure, FailureKind};
 
@@ -11,6 +12,23 @@ use crate::version::Requirement;
 const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// How 3.4 ends at a kind of entry that it does not know.
 const UNKNOWN_ENTRY_PANIC: &str = "panic: not implemented";
+/// Parts of the last messages of an etcd that cannot read its WAL or its database.
+const SIGNS_OF_DAMAGE: [&str; 14] = [
+    "crc mismatch",
+    "checksum error",
+    "illegal tag",
+    "illegal wireType",
+    "wrong wireType",
+    "invalid database",
+    "failed to open database",
+    "failed to recover v3 backend",
+    "failed to read WAL",
+    "snapshot not found",
+    "max entry size limit exceeded",
+    "freepages: failed",
+    "invalid freelist page",
+    "Was the raft log corrupted",
+];
 
 fn log_tail(files: &MemberFiles) -> std::io::Result<String> {
     let mut log = File::open(files.log_path())?;
@@ -38,7 +56,16 @@ pub fn explanation(files: &MemberFiles) -> String {
     if message == UNKNOWN_ENTRY_PANIC {
         return format!("{message}; {}. A start of the server takes that", Requirement::UnknownEntry);
     }
-    message
+    damage(files).unwrap_or(message)
+}
+
+/// The damage with its remedy, if etcd's last message is about its files.
+pub fn damage(files: &MemberFiles) -> Option<String> {
+    let message = last_message(&log_tail(files).ok()?);
+    if !SIGNS_OF_DAMAGE.iter().any(|sign| message.contains(sign)) {
+        return None;
+    }
+    Some(format!("{} is damaged: {message}. {MEMBER_REMEDY}", files.member_path("data").display()))
 }
 
 /// The error for an etcd that has exited.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use cri::messages::{ContainerEventType, ContainerState};
 use host::damage::{self, Damage, FileError};
+use host::process::Identity;
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::sync::OwnedMutexGuard;
@@ -111,6 +112,22 @@ async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, director
     sandboxes::register(runtime, &sandbox, pause);
 }
 
+/// Without this file of the built-in OCI runtime, no exec and no exec probe works.
+fn mend_init_file(container: &Container, pid: i32) {
+    let path = container.directory.join(oci_runtime::INIT_FILE);
+    let is_builtin = container.record.instance.program.is_none();
+    if is_builtin
+        && !Identity::read(&path).is_some_and(|recorded| recorded.is_alive())
+        && let Some(init) = Identity::of(pid).filter(Identity::is_alive)
+    {
+        let damage = Damage::Contents("it does not name the container's process".to_owned());
+        if let Err(error) = damage::replace(&path, init.to_string().as_bytes(), &damage, &container.directory)
+        {
+            tracing::warn!(%error, "failed to record a container's process");
+        }
+    }
+}
+
 /// Follows a container that was started earlier. `operation` is released once its state is known.
 async fn adopt(
     runtime: Arc<Runtime>,
@@ -126,6 +143,7 @@ async fn adopt(
     match current {
         Ok(Some(status)) if status.has_finished() => containers::finish(&runtime, &container, status).await,
         Ok(Some(status)) => {
+            mend_init_file(&container, status.pid);
             let was_starting = container.state() == ContainerState::ContainerCreated;
             container.status.send_replace(status);
             drop(operation);

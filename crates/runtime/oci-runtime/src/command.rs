@@ -13,12 +13,10 @@ use oci_spec::runtime::Spec;
 
 use crate::launch::{Launch, Purpose};
 use crate::seccomp::Filter;
-use crate::{SPEC_FILE, cgroup, executable, namespaces};
+use crate::{INIT_FILE, SPEC_FILE, cgroup, executable, namespaces};
 
 /// The first argument with which Skiff's binary is the OCI runtime.
 pub const SUBCOMMAND: &str = "oci-runtime";
-/// Identifies the container's first process, in the bundle.
-const INIT_FILE: &str = "init";
 
 #[derive(Parser)]
 struct Flags {

@@ -27,3 +27,5 @@ pub use command::{SUBCOMMAND, run_if_launcher};
 
 /// The spec in a bundle.
 pub const SPEC_FILE: &str = "config.json";
+/// Identifies the container's first process, in the bundle.
+pub const INIT_FILE: &str = "init";

@@ -44,6 +44,7 @@ pub fn of_server(flags: &ServerFlags) -> Vec<Finding> {
     if !is_refused
         && is_readable(&data_dir.join("server"))
         && let Err(error) = datastore::verify_files(data_dir, is_embedded)
+            .and_then(|()| managed_etcd::command::check_data(data_dir))
     {
         findings
             .push(Finding::failure(format!("{error:#}"), "The server does not start until that is done."));

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use x509_parser::prelude::{FromDer, X509Certificate, X509Error};
 
 use crate::error::PkiError;
 use crate::issue::{self, Credential};
@@ -21,7 +20,7 @@ pub fn check_certificates(text: &str, issuers: &str, path: &Path) -> Result<(), 
     }
 
     let known = [found.clone(), certificates(issuers)].concat();
-    if found.iter().any(|certificate| is_damaged(certificate, &known)) {
+    if found.iter().any(|certificate| issue::is_damaged(certificate, &known)) {
         return Err(PkiError::damaged(path, "a certificate is malformed, or its signature does not match"));
     }
     Ok(())
@@ -47,28 +46,4 @@ pub fn check_signing_key(text: &str, path: &Path) -> Result<(), PkiError> {
         issue::parse_private_key(&file.other, path)?;
     }
     Ok(())
-}
-
-/// Whether a certificate is malformed, or names one of `known` as its issuer and lacks its signature.
-pub fn is_damaged(certificate: &[u8], known: &[CertificateDer<'_>]) -> bool {
-    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
-    let issuer_key = issue::authority_key_id(&parsed);
-
-    let mut has_failed = false;
-    for candidate in known {
-        let Ok((_, issuer)) = X509Certificate::from_der(candidate) else { continue };
-        // Successive CAs may have one name.
-        let has_other_key = issuer_key.is_some() && issuer_key != issue::subject_key_id(&issuer);
-        if issuer.subject() != parsed.issuer() || has_other_key {
-            continue;
-        }
-
-        match parsed.verify_signature(Some(issuer.public_key())) {
-            Ok(()) => return false,
-            // An imported CA may use an algorithm that this check lacks.
-            Err(X509Error::SignatureUnsupportedAlgorithm) => {}
-            Err(_) => has_failed = true,
-        }
-    }
-    has_failed
 }

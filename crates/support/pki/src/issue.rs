@@ -16,10 +16,10 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use small_code::CollectBTree;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, X509Certificate, X509Error};
 
 use crate::error::PkiError;
-use crate::{files, integrity, subject};
+use crate::{files, subject};
 
 const DAY: i64 = 24 * 3600;
 const CA_DAYS: i64 = 3650;
@@ -384,18 +384,42 @@ impl CertificateSpec {
             && found.issuer() == ca.subject()
             && authority_key_id(&found).is_some()
             && authority_key_id(&found) == subject_key_id(&ca)
-            && !integrity::is_damaged(certificate, std::slice::from_ref(authority.certificate()))
+            && !is_damaged(certificate, std::slice::from_ref(authority.certificate()))
     }
 }
 
-pub(crate) fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+/// Whether a certificate is malformed, or names one of `known` as its issuer and lacks its signature.
+pub fn is_damaged(certificate: &[u8], known: &[CertificateDer<'_>]) -> bool {
+    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return true };
+    let issuer_key = authority_key_id(&parsed);
+
+    let mut has_failed = false;
+    for candidate in known {
+        let Ok((_, issuer)) = X509Certificate::from_der(candidate) else { continue };
+        // Successive CAs may have one name.
+        let has_other_key = issuer_key.is_some() && issuer_key != subject_key_id(&issuer);
+        if issuer.subject() != parsed.issuer() || has_other_key {
+            continue;
+        }
+
+        match parsed.verify_signature(Some(issuer.public_key())) {
+            Ok(()) => return false,
+            // An imported CA may use an algorithm that this check lacks.
+            Err(X509Error::SignatureUnsupportedAlgorithm) => {}
+            Err(_) => has_failed = true,
+        }
+    }
+    has_failed
+}
+
+fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(key) => key.key_identifier.as_ref().map(|key| key.0.to_vec()),
         _ => None,
     })
 }
 
-pub(crate) fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
+fn subject_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {
     certificate.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(key) => Some(key.0.to_vec()),
         _ => None,

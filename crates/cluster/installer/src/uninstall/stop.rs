@@ -1,15 +1,22 @@
 //! `skiff stop`: stops everything that Skiff runs on this machine, and deletes nothing. The next start is like one after a reboot.
 
+use std::io::ErrorKind;
+use std::time::Duration;
+
 use anyhow::{Context as _, Result};
 use clap::Args;
 use cri::messages::{
     ListContainersRequest, ListPodSandboxRequest, StopContainerRequest, StopPodSandboxRequest,
 };
+use host::cgroup::{Groups, Hierarchy};
 use kubelet::managed_runtime::ManagedRuntime;
 use offload::PathExt;
 
 use super::data_dir::DataDir;
-use super::{InstallationFlags, release_host, stop_processes};
+use super::{InstallationFlags, PodCgroupNames, owns_shared_names, release_host, stop_processes};
+
+const KILL_ATTEMPTS: u32 = 300;
+const KILL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Flags of `skiff stop`.
 #[derive(Args, Clone, Debug)]
@@ -39,10 +46,43 @@ pub async fn run(flags: StopFlags) -> Result<()> {
         println!("Skiff was stopped. It runs no container runtime here, so no containers were stopped");
         return Ok(());
     };
-    let pods = stop_pods(&runtime, flags.grace_period).await?;
+    let pods = match stop_pods(&runtime, flags.grace_period).await {
+        // Such a disk must be unmounted for a repair, and the runtime can neither start nor clean up on it.
+        Err(error) if is_on_read_only_disk(&runtime) && owns_shared_names(&data_dir).await? => {
+            tracing::warn!("{error:#}; the disk is read-only, so killing what is left of the pods");
+            kill_pods(&runtime, &flags.installation.cgroup_root).await?;
+            "all".to_owned()
+        }
+        stopped => stopped?.to_string(),
+    };
     release_host(&data_dir, &on_disk, &flags.installation).await?;
     println!("Skiff was stopped, with {pods} pods");
     Ok(())
+}
+
+fn is_on_read_only_disk(runtime: &ManagedRuntime) -> bool {
+    host::access::check_writable(&runtime.daemon().directory)
+        .is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
+}
+
+/// Ends the runtime and all pods without its help.
+async fn kill_pods(runtime: &ManagedRuntime, cgroup_root: &str) -> Result<()> {
+    let daemon = runtime.daemon();
+    if let Some(running) = daemon.find_running().await? {
+        daemon.stop(running).await?;
+    }
+
+    let driver = runtime.cgroup_driver();
+    let group = PodCgroupNames::new(cgroup_root, driver).kubepods();
+    let groups = Groups::new(Hierarchy::detect().context("cannot find cgroups")?, driver);
+    for _ in 0..KILL_ATTEMPTS {
+        groups.kill(&group).with_context(|| format!("cannot kill the processes of the cgroup {group}"))?;
+        if groups.remove(&group).await.is_ok() {
+            return Ok(());
+        }
+        tokio::time::sleep(KILL_INTERVAL).await;
+    }
+    anyhow::bail!("the processes of the cgroup {group} did not exit")
 }
 
 /// Stops all pods and then the runtime. Their containers are kept, for logs and restart counts.

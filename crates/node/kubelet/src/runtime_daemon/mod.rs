@@ -110,7 +110,7 @@ impl RuntimeDaemon {
     }
 
     /// The process that serves the socket, or is starting up to.
-    pub(crate) async fn find_running(&self) -> Result<Option<Identity>, DaemonError> {
+    pub async fn find_running(&self) -> Result<Option<Identity>, DaemonError> {
         if let Ok(stream) = UnixStream::connect(&self.socket).await {
             let peer = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Identity::of);
             let Some(peer) = peer else { return Ok(None) };

@@ -18,6 +18,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerConfig, IdMapping, LinuxContainerSecurityContext, SeLinuxOption};
+use host::damage::{Damage, FileError, spare};
 use oci_runtime::SPEC_FILE;
 use oci_spec::runtime::{
     Linux, LinuxIdMapping, LinuxIdMappingBuilder, LinuxNamespace, LinuxNamespaceType, Process, Root, Spec,
@@ -36,16 +37,21 @@ const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/b
 pub fn write(bundle: &Path, spec: &Spec) -> Result<()> {
     let path = bundle.join(SPEC_FILE);
     let unfinished = path.with_extension("new");
-    offload::fs::write(&unfinished, serde_json::to_vec(spec)?)
-        .with_context(|| format!("failed to write {}", unfinished.display()))?;
-    Ok(offload::fs::rename(unfinished, path)?)
+    let bytes = serde_json::to_vec(spec)?;
+    offload::fs::write(&unfinished, &bytes)
+        .and_then(|()| offload::fs::rename(&unfinished, &path))
+        .map_err(FileError::access(&path))?;
+    spare::update(&path, &bytes);
+    Ok(())
 }
 
+/// Also mends the file, which every exec of the OCI runtime reads.
 pub fn read(bundle: &Path) -> Result<Spec> {
     let path = bundle.join(SPEC_FILE);
-    let bytes = offload::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
-    serde_json::from_slice(&bytes)
-        .with_context(|| format!("{} is damaged; restart the container", path.display()))
+    let decode = |path: &Path, bytes: &[u8]| {
+        serde_json::from_slice(bytes).map_err(|error| Damage::Json(error).at(path))
+    };
+    spare::read_and_mend(&path, &decode, bundle)?.with_context(|| format!("{} is missing", path.display()))
 }
 
 pub fn linux_mut(spec: &mut Spec) -> &mut Linux {

@@ -24,7 +24,10 @@ fn a_pod_outlives_damage_to_its_records() {
 
         node.crash(async {
             change_byte("*/*/record builtin/sandboxes/*/network.json builtin/images/*/*.json").await;
-            shell("cd builtin/containers/*; rm status; mkdir status").await;
+            shell(
+                "cd builtin/containers/*; rm status; mkdir status; echo 1 >init; truncate -s 9 config.json",
+            )
+            .await;
         })
         .await;
 

@@ -165,6 +165,7 @@ impl Kubelet {
             network::watch_pod_cidrs(&own_node, pod_cidrs.clone());
         }
         self.start_local_path_volumes(&own_node);
+        self.start_bridge_repair();
         let pods = pod_workers::informer(context, &config.node_name);
 
         let (start_attempted, may_probe) = watch::channel(managed.is_none());
@@ -177,7 +178,9 @@ impl Kubelet {
         self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
 
         let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
-        let machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
+        let mut machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
+        let memory_ceiling = node::memory_ceiling(&hierarchy, &self.groups);
+        machine.memory = machine.memory.min(memory_ceiling);
         let sources = crate::stats::UsageSources {
             hierarchy: hierarchy.clone(),
             groups: self.groups.clone(),
@@ -195,6 +198,7 @@ impl Kubelet {
             context: context.clone(),
             config: config.clone(),
             addresses: addresses.clone(),
+            memory_ceiling,
             runtime: runtime.clone(),
             health: healthy.clone(),
             imported: config.runtime_endpoint.is_none().then(|| imported.clone()),
@@ -224,7 +228,8 @@ impl Kubelet {
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
         node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
-        self.start_self_test(&node.cluster, &cgroups);
+        self.start_pid_reserve(&hierarchy, &cgroups, &pods);
+        self.start_self_test(&node.cluster, &cgroups, &hierarchy);
 
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
         let conditions = NodeConditions { pressure, shutting_down };
@@ -247,17 +252,61 @@ impl Kubelet {
         healthy
     }
 
-    fn start_self_test(&self, cluster: &ClusterFacts, cgroups: &Groups) {
+    fn start_pid_reserve(&self, hierarchy: &Hierarchy, cgroups: &Groups, pods: &Informer<Pod>) {
+        if !self.config.enforcement.limits_pods() {
+            return;
+        }
+
+        let reserve = node::PidReserve {
+            hierarchy: hierarchy.clone(),
+            groups: cgroups.clone(),
+            names: self.groups.clone(),
+            configured: self.config.reserved.pids,
+            pods: pods.clone(),
+            problem: self.events.problem_reporter(&self.context, api_client::problem::POD_PIDS_EXHAUSTED),
+        };
+        self.spawn(reserve.run());
+    }
+
+    fn start_self_test(&self, cluster: &ClusterFacts, cgroups: &Groups, hierarchy: &host::cgroup::Hierarchy) {
         let Some(link) = &self.config.self_test else { return };
 
+        let paths = self.config.paths();
+        let mut written_dirs = vec![paths.pods_dir(), paths.logs_dir()];
+        written_dirs.extend(self.config.managed_runtime().map(|kind| match kind {
+            crate::config::RuntimeKind::Builtin => crate::paths::builtin_runtime_dir_in(&paths.data_dir),
+            crate::config::RuntimeKind::Containerd => paths.agent_dir().join("containerd"),
+        }));
+
+        // Nodes on one machine may share the log directory. Without an underscore, the name is not taken for a pod's.
+        let log_name = format!("skiff-self-test-{:.200}", self.config.node_name);
         let cni_config_dir = crate::paths::cni_config_dir_in(&self.config.data_dir);
         link.pod_settings.send_replace(Some(PodSettings {
             cgroup_parent: self.groups.self_test(),
             cgroups: cgroups.clone(),
+            hierarchy: hierarchy.clone(),
+            pod_dir: paths.pod_dir(crate::self_test_link::POD_DIRECTORY),
+            log_dir: paths.logs_dir().join(log_name),
+            written_dirs,
             oom_group: cluster.oom_group,
             seccomp_default: cluster.seccomp_default,
             cni_config_dir: self.config.reads_own_cni_directory().then_some(cni_config_dir),
         }));
+    }
+
+    fn start_bridge_repair(&self) {
+        if self.config.external_cni {
+            return;
+        }
+
+        let repairer = crate::pod_bridge::BridgeRepairer {
+            paths: self.config.paths(),
+            runtime: self.config.managed_runtime().map(|_| self.runtime.clone()),
+            workers: self.workers.clone(),
+            cut_off: self.cut_off_sandboxes.clone(),
+            failure: self.config.self_test.clone().unwrap_or_default().bridge_failure,
+        };
+        self.spawn(repairer.run());
     }
 
     pub(crate) fn start_cpu_manager(&self) {
@@ -323,8 +372,10 @@ impl Kubelet {
 
         let manager = RuntimeSupervisor {
             runtime,
+            reports: self.config.process_reports.clone(),
             events: self.events.clone(),
             paths: self.config.paths(),
+            archived: self.archived_images.clone(),
             pod_mtu: self.config.pod_mtu,
             external_cni: self.config.external_cni,
             workers: self.workers.clone(),
@@ -332,7 +383,7 @@ impl Kubelet {
             start_attempted,
             ready,
         };
-        self.spawn(manager.run(self.context.shutdown.clone()));
+        self.spawn(manager.run());
         imported
     }
 
@@ -346,6 +397,7 @@ impl Kubelet {
             events: self.events.clone(),
             workers: self.workers.clone(),
             names: self.imported_images.clone(),
+            archived: self.archived_images.clone(),
             pod_cidrs,
             ready,
         };

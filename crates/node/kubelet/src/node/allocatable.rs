@@ -55,14 +55,13 @@ pub(crate) async fn enforce_allocatable(
     }
 }
 
-/// Lowers the machine's memory to the limit of a cgroup around the node, such as that of an LXC or Docker container.
-pub(crate) fn apply_memory_ceiling(machine: &mut Machine, hierarchy: &Hierarchy, names: &PodCgroupNames) {
-    match hierarchy.memory_ceiling_above(&names.kubepods()) {
-        Ok(ceiling) => machine.memory = machine.memory.min(ceiling.unwrap_or(u64::MAX)),
-        Err(error) => {
-            tracing::warn!(%error, "failed to read the memory limits above the pods' cgroup; offering all memory")
-        }
-    }
+/// The memory limit of a cgroup around the node, such as that of an LXC or Docker container; `u64::MAX` without one.
+pub(crate) fn memory_ceiling(hierarchy: &Hierarchy, names: &PodCgroupNames) -> u64 {
+    let ceiling = hierarchy.memory_ceiling_above(&names.kubepods()).unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to read the memory limits above the pods' cgroup; offering all memory");
+        None
+    });
+    ceiling.unwrap_or(u64::MAX)
 }
 
 /// A resource without a reservation is not limited.

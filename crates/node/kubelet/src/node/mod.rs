@@ -5,6 +5,7 @@ mod allocatable;
 mod cloud;
 mod lease;
 mod metadata;
+mod pid_reserve;
 mod prerequisites;
 mod status;
 
@@ -38,7 +39,8 @@ use crate::runtime::Runtime;
 use crate::self_test_link::Verdict;
 use crate::standard_paths::cni::CniDirectories;
 
-pub(crate) use allocatable::enforce_allocatable;
+pub(crate) use allocatable::{enforce_allocatable, memory_ceiling};
+pub(crate) use pid_reserve::PidReserve;
 pub(crate) use status::allocatable_resources;
 
 /// The shorter interval while the runtime is up but its network is not ready yet.
@@ -76,6 +78,8 @@ pub(crate) struct NodeStatusManager {
     pub context: Context,
     pub config: Config,
     pub addresses: Vec<IpAddr>,
+    /// The most memory that the node offers, whatever the machine has.
+    pub memory_ceiling: u64,
     pub runtime: std::sync::Arc<dyn Runtime>,
     pub health: watch::Receiver<RuntimeHealth>,
     /// Whether the runtime that the kubelet runs has imported its first images.
@@ -274,10 +278,11 @@ impl NodeStatusManager {
         let runtime = self.query_runtime(images).await;
 
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
-        let machine = crate::cpu_set::machine_with_online_cpus().unwrap_or_else(|error| {
+        let mut machine = crate::cpu_set::machine_with_online_cpus().unwrap_or_else(|error| {
             log("machine information", error);
             Machine::default()
         });
+        machine.memory = machine.memory.min(self.memory_ceiling);
         let disk = host::system::disk(&self.config.data_dir).unwrap_or_else(|error| {
             log("the size of the data directory's file system", error);
             Disk::default()

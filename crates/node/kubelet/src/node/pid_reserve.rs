@@ -11,7 +11,7 @@ use api_client::problem::ProblemReporter;
 use host::cgroup::{Groups, Hierarchy, Limits, PidCeiling};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pod::full_name;
+use crate::pod::{name, namespace};
 use crate::podspec::PodCgroupNames;
 
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -81,7 +81,8 @@ impl PidReserve {
     fn describe_shortage(&self, used: u64, limit: u64) -> io::Result<String> {
         let mut counts = Vec::new();
         for pod in self.pods.list() {
-            counts.push((self.hierarchy.pids_in_use(&self.names.pod_cgroup(&pod))?, full_name(&pod)));
+            let count = self.hierarchy.pids_in_use(&self.names.pod_cgroup(&pod))?;
+            counts.push((count, format!("{}/{}", namespace(&pod), name(&pod))));
         }
 
         let shortage = format!("Pods use {used} of the {limit} PIDs that the node has for them");

@@ -18,6 +18,7 @@ impl Node {
             context: self.context.clone(),
             config,
             addresses: Vec::new(),
+            memory_ceiling: u64::MAX,
             runtime: self.runtime.clone(),
             health: health.subscribe(),
             imported: None,

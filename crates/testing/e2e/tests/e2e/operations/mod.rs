@@ -2,10 +2,12 @@
 
 pub mod cold_start;
 pub mod console;
+mod damaged_files;
 mod double_mishaps;
 pub mod etcd;
 mod etcd_versions;
 pub mod failures;
+mod greed;
 pub mod kills;
 pub mod longevity;
 pub mod managed_etcd;
@@ -20,5 +22,6 @@ pub mod rotation;
 pub mod servers;
 pub mod snapshots;
 pub mod stalls;
+mod supervision;
 pub mod what_if;
 pub mod why;

@@ -70,6 +70,8 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
     );
     manifest += &pod("local", "persistentVolumeClaim: {claimName: share}");
     manifest += &pod("untyped", &format!("hostPath: {{path: {share}}}"));
+    manifest += &pod("below", &format!("hostPath: {{path: {}}}", cluster.state().display()))
+        .replace("mountPath: /v", "mountPath: /v, subPath: share/inner");
     for number in 0..50 {
         manifest += &pod(
             &format!("typed-{number}"),
@@ -87,7 +89,7 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
     let doomed = cluster.wait_for(60, "pvc local-path", ".spec.volumeName", |name| !name.is_empty());
     cluster.kubectl("delete pvc local-path --timeout=60s");
 
-    for name in ["local", "untyped", "typed-49"] {
+    for name in ["local", "untyped", "below", "typed-49"] {
         wait_for_explanation(&cluster, &format!("pod/{name}"), "Wake or repair");
     }
     wait_for_explanation(&cluster, &format!("pv/{doomed}"), "is not responding");

@@ -330,7 +330,7 @@ mod tests {
         let damaged: [(&str, &[u8]); 4] = [
             ("agent/last-restore.json", changed.as_bytes()),
             ("agent/pods/u/userns.json", &[0; 9]),
-            ("agent/agent.lock/inside", b""),
+            ("agent/servers/inside", b""),
             ("agent/runtime/images", b""),
         ];
         let data = data_dir_with(&[&kept[..], &damaged].concat());

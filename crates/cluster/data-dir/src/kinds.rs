@@ -163,7 +163,7 @@ pub const KINDS: &[Kind] = {
             "server/cred/*.kubeconfig server/datastore server/last-start server/known-mounts/* server/start-reserve \
              server/db/LOCK server/db/RESERVE server/db/*.tmp server/history/*.log server/programs/etcd server/programs/etcd.* server/programs/lock server/etcd/etcd.* \
              server/etcd/stdin server/etcd/start-reserve server/etcd/run/* agent/kubelet.kubeconfig agent/kube-proxy.kubeconfig agent/client-ca.crt \
-             agent/serving-kubelet.crt agent/serving-kubelet.key",
+             agent/serving-kubelet.crt agent/serving-kubelet.key agent/agent.lock agent/agent.log agent/agent.log.1",
         ),
         server(
             Rebuilt,
@@ -199,7 +199,7 @@ pub const KINDS: &[Kind] = {
         agent(
             Rebuilt,
             File,
-            "agent/agent.lock agent/agent.log agent/agent.log.1 agent/shutdown.lock agent/start-reserve agent/last-start agent/known-mounts/* agent/servers \
+            "agent/shutdown.lock agent/start-reserve agent/last-start agent/known-mounts/* agent/servers \
              agent/device-resources agent/network-policy-active agent/self-test.tar agent/kubelet-marker agent/dns/daemon.* agent/pods/*/etc-hosts \
              agent/cni/net.d/10-skiff.conflist agent/cni/addresses/*/*",
         ),

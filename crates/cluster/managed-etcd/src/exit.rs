@@ -13,7 +13,8 @@ const LOG_TAIL_BYTES: u64 = 64 << 10;
 /// How 3.4 ends at a kind of entry that it does not know.
 const UNKNOWN_ENTRY_PANIC: &str = "panic: not implemented";
 /// Parts of the last messages of an etcd that cannot read its WAL or its database.
-const SIGNS_OF_DAMAGE: [&str; 14] = [
+const SIGNS_OF_DAMAGE: [&str; 15] = [
+    "cannot use none as id",
     "crc mismatch",
     "checksum error",
     "illegal tag",

@@ -399,6 +399,7 @@ pub fn is_damaged(certificate: &[u8], known: &[CertificateDer<'_>]) -> bool {
         // Successive CAs may have one name.
         let has_other_key = issuer_key.is_some() && issuer_key != subject_key_id(&issuer);
         if issuer.subject() != parsed.issuer() || has_other_key {
+            has_failed |= has_damaged_reference(certificate, &parsed, &issuer);
             continue;
         }
 
@@ -410,6 +411,28 @@ pub fn is_damaged(certificate: &[u8], known: &[CertificateDer<'_>]) -> bool {
         }
     }
     has_failed
+}
+
+/// Whether a certificate would have the signature of `issuer`, if only its reference to that were intact.
+fn has_damaged_reference(der: &[u8], parsed: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
+    let named = parsed.issuer().as_raw();
+    let named_key = authority_key_id(parsed).unwrap_or_default();
+    let actual_key = subject_key_id(issuer).unwrap_or_default();
+    // The last is for a CA that has signed itself.
+    let corrections =
+        [(named, issuer.subject().as_raw()), (&named_key, &actual_key), (parsed.subject().as_raw(), named)];
+
+    corrections.into_iter().any(|(found, correct)| {
+        if found.is_empty() || found == correct || found.len() != correct.len() {
+            return false;
+        }
+        let Some(start) = der.windows(found.len()).position(|bytes| bytes == found) else { return false };
+
+        let mut corrected = der.to_vec();
+        corrected[start..start + found.len()].copy_from_slice(correct);
+        X509Certificate::from_der(&corrected)
+            .is_ok_and(|(_, corrected)| corrected.verify_signature(Some(issuer.public_key())).is_ok())
+    })
 }
 
 fn authority_key_id(certificate: &X509Certificate<'_>) -> Option<Vec<u8>> {

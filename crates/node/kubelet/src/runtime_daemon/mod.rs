@@ -102,7 +102,12 @@ pub struct RuntimeDaemon {
 
 impl RuntimeDaemon {
     pub(crate) fn create_directories(&self) -> Result<(), DaemonError> {
-        host::files::create_dir(&self.directory, 0o700).map_err(DaemonError::file(&self.directory))?;
+        match host::files::create_dir(&self.directory, 0o700) {
+            // Only its mode could not be set again, and `skiff stop` must work on such a disk.
+            Err(error)
+                if error.kind() == io::ErrorKind::ReadOnlyFilesystem && self.directory.is_directory() => {}
+            created => created.map_err(DaemonError::file(&self.directory))?,
+        }
         match self.socket.parent() {
             Some(parent) => offload::fs::create_dir_all(parent).map_err(DaemonError::file(parent)),
             None => Ok(()),

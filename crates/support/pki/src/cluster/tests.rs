@@ -210,6 +210,17 @@ async fn a_changed_signature_is_damage() {
     let check = |text: &str| crate::integrity::check_credential(text, first.ca_certificate(), &path);
     check(&first.server().to_file()).expect("intact");
 
+    // Its issuer's name, and then its own.
+    let ca = first.authorities().remove(0);
+    let names_at =
+        ca.windows(8).enumerate().filter(|(_, bytes)| bytes == b"skiff-ca").map(|(start, _)| start);
+    for start in names_at {
+        let mut changed = ca.to_vec();
+        changed[start] ^= 1;
+        crate::integrity::check_certificates(&issue::certificate_pem(&changed), "", &path)
+            .expect_err("a changed name");
+    }
+
     let mut changed = first.server().certificate().to_vec();
     *changed.last_mut().expect("a signature") ^= 1;
     let text = issue::certificate_pem(&changed) + &first.server().key_pem();

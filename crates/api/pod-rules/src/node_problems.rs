@@ -11,7 +11,10 @@ pub const POD_NETWORK_PROBLEM: &str = "PodNetworkProblem";
 /// One of Skiff's own processes or components keeps failing.
 pub const PROCESS_PROBLEM: &str = "ProcessProblem";
 
-/// All of these conditions.
+/// A server's agent or etcd member keeps failing. The server sets it.
+pub const SERVER_PROCESS_PROBLEM: &str = "ServerProcessProblem";
+
+/// The conditions that the agent sets.
 pub const ALL: [&str; 5] =
     [PODS_CANNOT_START, CONTAINER_PROBLEM, PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM];
 

@@ -11,12 +11,9 @@ use crate::node::TestedNode;
 const KEEPS_TRYING: &str = "The agent keeps trying, and its log has the whole error.";
 
 pub fn failing_processes(node: &TestedNode) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    for (name, cause) in node.failing_processes.borrow().iter() {
-        let message = format!("{name} keeps failing: {cause}");
-        findings.push(Finding::new(PROCESS_PROBLEM, "ProcessKeepsFailing", &message, KEEPS_TRYING));
-    }
-    findings
+    let finding =
+        |message: &String| Finding::new(PROCESS_PROBLEM, "ProcessKeepsFailing", message, KEEPS_TRYING);
+    node.failing_processes.borrow().values().map(finding).collect()
 }
 
 pub fn failed_writes(node: &TestedNode) -> Vec<Finding> {

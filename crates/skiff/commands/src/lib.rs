@@ -197,7 +197,7 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
         }
     });
 
-    // Do not wait for the floor, or the thread that blocks on the agent's lock.
+    // Do not wait for the floor of threads.
     runtime.shutdown_background();
     outcome
 }

@@ -10,13 +10,13 @@ use api_client::{Api, Context};
 use api_machinery::clock::rfc3339;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use pod_rules::node_problems::SERVER_PROCESS_PROBLEM as CONDITION;
 use serde_json::json;
 use supervisor::FailingProcesses;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use transport::retry::Backoff;
 
-const CONDITION: &str = "ServerProcessProblem";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY: Backoff = Backoff::from_millis(1_000, 10_000);
 

@@ -114,6 +114,10 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
         (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
             Cause::new(text!("{}: {}", kind, message))
         }
+        (kind @ node_problems::SERVER_PROCESS_PROBLEM, _) => {
+            Cause::new(text!("its server reports {}: {}", kind, message))
+                .fix("The server keeps trying. On the node, read that log and run: skiff check-config")
+        }
         (kind, _) if node_problems::ALL.contains(&kind) => {
             Cause::new(text!("it reports {}: {}", kind, message))
                 .fix("On the node, read the agent's log and run: skiff check-config")

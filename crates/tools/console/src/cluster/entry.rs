@@ -77,9 +77,12 @@ impl State {
             "pods" => pod_state(object),
             "nodes" if condition_status(object, "Ready") != "True" => State::new(Health::Broken, "Not ready"),
             "nodes"
-                if node_problems::ALL.iter().any(|problem| condition_status(object, problem) == "True") =>
+                if node_problems::ALL
+                    .iter()
+                    .chain([&node_problems::SERVER_PROCESS_PROBLEM])
+                    .any(|problem| condition_status(object, problem) == "True") =>
             {
-                State::new(Health::Broken, "Self-test failed")
+                State::new(Health::Broken, "Has a problem")
             }
             "nodes" if object["spec"]["unschedulable"] == true => State::new(Health::Changing, "Cordoned"),
             "nodes" => State::new(Health::Healthy, "Ready"),

@@ -36,6 +36,8 @@ declare -A tests_of_part=(
     operations::outages::
     operations::rollouts::containers_and_requests_survive
     operations::stalls::
+    operations::supervision::a_hung_agent
+    operations::supervision::parts_that_keep_failing
     setup::local_cluster::a_cluster_under_tmp
   "
 
@@ -45,6 +47,9 @@ declare -A tests_of_part=(
     node::applications::patroni_
     node::helm_charts::a_bootstrap_chart
     node::tenants::one_team
+    operations::damaged_files::rescue_commands_stop
+    operations::damaged_files::rescue_commands_work_on_an_etcd
+    operations::damaged_files::sweep_
     operations::etcd_versions::an_upgrade_goes_back
     operations::mishaps::stop_ends_every_process
     operations::missing_disks::a_data_directory_is_moved
@@ -90,6 +95,9 @@ declare -A tests_of_part=(
     setup::default_images::only_what
     setup::fetched_programs::a_member
     setup::laptop::network_access
+    setup::node_problems::a_
+    setup::node_problems::pods_whose
+    setup::node_problems::real_pods
     setup::self_test::a_hardened_machine
     setup::self_test::a_node_that_starts_no
     setup::self_test::a_node_whose_runtime_comes_up_late

@@ -13,6 +13,7 @@ pub mod host_changes;
 pub mod join;
 pub mod laptop;
 pub mod local_cluster;
+mod node_problems;
 pub mod ownership;
 pub mod package;
 pub mod procedures;

@@ -13,7 +13,7 @@ use crate::setup::system::use_private_directories;
 const DENY_ALL: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny}, \
                         spec: {podSelector: {}, policyTypes: [Ingress, Egress]}}";
 
-fn wait_for_conditions(cluster: &Cluster, node: &str, expected: &str) {
+pub fn wait_for_conditions(cluster: &Cluster, node: &str, expected: &str) {
     cluster.wait_for(
         180,
         &format!("node {node}"),
@@ -36,7 +36,7 @@ fn make_breakable(cluster: &mut Cluster, program: &str, arguments: &str) -> Stri
 }
 
 /// The wrapper runs the shell command `fault`, in which `$real` is the program.
-fn make_breakable_with(cluster: &mut Cluster, program: &str, arguments: &str, fault: &str) -> String {
+pub fn make_breakable_with(cluster: &mut Cluster, program: &str, arguments: &str, fault: &str) -> String {
     let directory = cluster.state().join("programs");
     let switch = cluster.state().join(format!("broken-{program}")).display().to_string();
     let real = cluster.inside(&format!("command -v {program}"));
@@ -152,15 +152,19 @@ fn a_hardened_machine_is_told_about_noexec_and_forwarding_but_may_drop_input() {
         cluster.inside(&format!("! {} check-config {}", binary().display(), cluster.server_arguments()));
     assert!(report.contains("mounted with noexec"), "{report}");
     cluster.start_control_plane();
-    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart");
+    wait_for_conditions(&cluster, "skiff-node", "PodsCannotStart ProcessProblem");
+    wait_for_explanation(&cluster, "node/skiff-node", "it reports ProcessProblem");
     wait_for_explanation(&cluster, "node/skiff-node", "mounted with noexec");
 
     cluster.inside(&format!("mount -o remount,bind,exec {data}"));
     wait_until_passed(&cluster.data(), "the API server");
 
-    cluster.inside("sysctl -w net.ipv4.ip_forward=0");
-    wait_for_explanation(&cluster, "node/skiff-node", "sysctl -w net.ipv4.ip_forward=1");
-    cluster.inside("sysctl -w net.ipv4.ip_forward=1");
+    // The agent cannot restore a sysctl that is read-only.
+    let forwarding = "/proc/sys/net/ipv4/ip_forward";
+    let off = cluster.state().join("off").display().to_string();
+    cluster.inside(&format!("echo 0 >{off} && mount -o bind,ro {off} {forwarding}"));
+    wait_for_explanation(&cluster, "node/skiff-node", "net.ipv4.ip_forward is off and cannot be restored");
+    cluster.inside(&format!("umount {forwarding}"));
     wait_for_conditions(&cluster, "skiff-node", "Ready");
 }
 

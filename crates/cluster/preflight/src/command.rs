@@ -30,7 +30,8 @@ impl CheckConfigFlags {
 
 /// The findings by topic.
 async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
-    let (names, firewall) = tokio::join!(names::check(setup), firewall::check(setup, firewall::Traffic::PodsAndNodes));
+    let (names, firewall) =
+        tokio::join!(names::check(setup), firewall::check(setup, firewall::Traffic::PodsAndNodes));
 
     let mut topics = vec![("privileges", privileges::check(setup)), ("programs", programs::check(setup))];
     if let Some(node) = &setup.node {

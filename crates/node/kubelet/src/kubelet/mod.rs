@@ -178,9 +178,8 @@ impl Kubelet {
         self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
 
         let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
-        let mut machine = crate::cpu_set::machine_with_online_cpus().map_err(Error::file("/proc"))?;
         let memory_ceiling = node::memory_ceiling(&hierarchy, &self.groups);
-        machine.memory = machine.memory.min(memory_ceiling);
+        let machine = node::offered_machine(memory_ceiling).map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {
             hierarchy: hierarchy.clone(),
             groups: self.groups.clone(),
@@ -227,8 +226,7 @@ impl Kubelet {
 
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
         let cgroups = Groups::new(hierarchy.clone(), self.groups.driver());
-        node::enforce_allocatable(config, &machine, &self.groups, &cgroups, &hierarchy, &self.events).await;
-        self.start_pid_reserve(&hierarchy, &cgroups, &pods);
+        self.limit_pods(&machine, &hierarchy, &cgroups, &pods).await;
         self.start_self_test(&node.cluster, &cgroups, &hierarchy);
 
         let deps = self.worker_deps(node, Some(cgroups)).map_err(Error::file(config.pull_records_file()))?;
@@ -252,7 +250,15 @@ impl Kubelet {
         healthy
     }
 
-    fn start_pid_reserve(&self, hierarchy: &Hierarchy, cgroups: &Groups, pods: &Informer<Pod>) {
+    async fn limit_pods(
+        &self,
+        machine: &Machine,
+        hierarchy: &Hierarchy,
+        cgroups: &Groups,
+        pods: &Informer<Pod>,
+    ) {
+        node::enforce_allocatable(&self.config, machine, &self.groups, cgroups, hierarchy, &self.events)
+            .await;
         if !self.config.enforcement.limits_pods() {
             return;
         }

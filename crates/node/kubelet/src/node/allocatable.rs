@@ -64,6 +64,12 @@ pub(crate) fn memory_ceiling(hierarchy: &Hierarchy, names: &PodCgroupNames) -> u
     ceiling.unwrap_or(u64::MAX)
 }
 
+/// The machine as the Node offers it to pods.
+pub(crate) fn offered_machine(memory_ceiling: u64) -> std::io::Result<Machine> {
+    let machine = crate::cpu_set::machine_with_online_cpus()?;
+    Ok(Machine { memory: machine.memory.min(memory_ceiling), ..machine })
+}
+
 /// A resource without a reservation is not limited.
 fn reservation_limits(reserved: &Reserved) -> Limits {
     let limit = |amount: u64| i64::try_from(amount).ok().filter(|amount| *amount > 0);

@@ -39,7 +39,7 @@ use crate::runtime::Runtime;
 use crate::self_test_link::Verdict;
 use crate::standard_paths::cni::CniDirectories;
 
-pub(crate) use allocatable::{enforce_allocatable, memory_ceiling};
+pub(crate) use allocatable::{enforce_allocatable, memory_ceiling, offered_machine};
 pub(crate) use pid_reserve::PidReserve;
 pub(crate) use status::allocatable_resources;
 
@@ -278,11 +278,10 @@ impl NodeStatusManager {
         let runtime = self.query_runtime(images).await;
 
         let log = |what: &str, error: std::io::Error| tracing::warn!(%error, "failed to read {what}");
-        let mut machine = crate::cpu_set::machine_with_online_cpus().unwrap_or_else(|error| {
+        let machine = offered_machine(self.memory_ceiling).unwrap_or_else(|error| {
             log("machine information", error);
             Machine::default()
         });
-        machine.memory = machine.memory.min(self.memory_ceiling);
         let disk = host::system::disk(&self.config.data_dir).unwrap_or_else(|error| {
             log("the size of the data directory's file system", error);
             Disk::default()

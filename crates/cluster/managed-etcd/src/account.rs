@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use host::process::{Command, LinuxRunner, Runner as _};
-use host::unprivileged::{User, can_switch_user, give_tree};
+use host::system::can_switch_user;
+use host::unprivileged::{User, give_tree};
 use offload::PathExt;
 use offload::fs::{self, File};
 

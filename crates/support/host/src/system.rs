@@ -187,6 +187,18 @@ pub fn has_capability(number: u32) -> bool {
     mask >> number & 1 == 1
 }
 
+/// Whether this process can run and supervise another user's. A user namespace may not map that user.
+#[must_use]
+pub fn can_switch_user() -> bool {
+    // CHOWN and DAC_OVERRIDE for the user's files, SETGID and SETUID to start its process, and KILL and SYS_PTRACE to supervise that.
+    const NEEDED_CAPABILITIES: [u32; 6] = [0, 1, 6, 7, 5, 19];
+
+    let map = offload::fs::read_to_string("/proc/self/uid_map");
+    // A kernel without user namespaces has no such file.
+    let maps_all_users = map.map_or(true, |map| map.split_whitespace().eq(["0", "0", "4294967295"]));
+    maps_all_users && NEEDED_CAPABILITIES.into_iter().all(has_capability)
+}
+
 /// The host's primary address, as [`crate::links::primary_address`] chooses it: IPv4 unless the host has only IPv6, and
 /// loopback if it has no address. No packet is sent.
 #[must_use]

@@ -12,21 +12,8 @@ use offload::PathExt;
 use offload::fs::File;
 use rustix::io::fcntl_dupfd_cloexec;
 
-use crate::system::has_capability;
-
 /// The descriptor after standard error.
 const FIRST_DESCRIPTOR: RawFd = 3;
-/// CHOWN and DAC_OVERRIDE for the user's files, SETGID and SETUID to start its process, and KILL and SYS_PTRACE to supervise that.
-const NEEDED_CAPABILITIES: [u32; 6] = [0, 1, 6, 7, 5, 19];
-
-/// Whether this process can run and supervise another user's. A user namespace may not map that user.
-#[must_use]
-pub fn can_switch_user() -> bool {
-    let map = offload::fs::read_to_string("/proc/self/uid_map");
-    // A kernel without user namespaces has no such file.
-    let maps_all_users = map.map_or(true, |map| map.split_whitespace().eq(["0", "0", "4294967295"]));
-    maps_all_users && NEEDED_CAPABILITIES.into_iter().all(has_capability)
-}
 
 /// A user and group of the same ID, without further groups, and the directories that its program is given.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@ pub mod topology_manager;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use api_client::identity::Identity;
@@ -193,15 +193,14 @@ pub struct Config {
 
 impl Config {
     /// The default configuration.
-    pub fn new(node_name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
-        let data_dir = data_dir.into();
+    pub fn new(node_name: impl Into<String>, data_dir: impl AsRef<Path>) -> Self {
         Self {
             node_name: node_name.into(),
             node_ips: Vec::new(),
             external_ips: Vec::new(),
             storage_dir: None,
-            configured_data_dir: data_dir.clone(),
-            data_dir,
+            configured_data_dir: data_dir.as_ref().to_owned(),
+            data_dir: data_dir.as_ref().to_owned(),
             pod_logs_dir: None,
             static_pod_path: None,
             allowed_unsafe_sysctls: Vec::new(),

@@ -65,7 +65,9 @@ fn repair(data_dir: &Path, dry_run: bool) -> Result<()> {
         FileDisk::new(&directory)?
     };
     let encryption = datastore::load_encryption_keys(data_dir)?;
-    let Some(repair) = Repair::inspect(&disk, &encryption).context("cannot repair the store")? else {
+    let inspected =
+        Repair::inspect(&disk, &encryption).map_err(|error| datastore::blame_keys(error, data_dir));
+    let Some(repair) = inspected.context("cannot repair the store")? else {
         print_line(&format!("the store in {} is not damaged; nothing was changed", directory.display()));
         return Ok(());
     };

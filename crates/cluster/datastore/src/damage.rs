@@ -24,8 +24,8 @@ pub fn load_encryption_keys(data_dir: &Path) -> Result<Encryption> {
     Ok(Encryption::from_key_file(&path, providers::encrypted_prefixes(), &store::system_random())?)
 }
 
-/// A changed digit leaves the key file well-formed.
-pub(crate) fn blame_keys(error: StoreError, data_dir: &Path) -> anyhow::Error {
+/// Names the key file if a value does not decrypt. A changed digit leaves that file well-formed.
+pub fn blame_keys(error: StoreError, data_dir: &Path) -> anyhow::Error {
     if !matches!(error, StoreError::Encryption(_) | StoreError::UnknownEncryptionKey { .. }) {
         return error.into();
     }

@@ -26,7 +26,7 @@ use store::{
     EmbeddedStore, Encryption, EtcdOptions, EtcdStore, EtcdTls, FileDisk, Options, Store, StoreError,
 };
 
-pub use crate::damage::{load_encryption_keys, verify_files};
+pub use crate::damage::{blame_keys, load_encryption_keys, verify_files};
 
 /// How long to wait for an etcd that is still starting.
 const ETCD_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -375,8 +375,7 @@ fn open_embedded_store(data_dir: &Path) -> Result<Arc<EmbeddedStore>> {
     let disk = FileDisk::new(&directory).with_context(|| format!("cannot create {}", directory.display()))?;
 
     let options = Options { encryption, ..Options::default() };
-    let store =
-        EmbeddedStore::open(Arc::new(disk), options).map_err(|error| damage::blame_keys(error, data_dir));
+    let store = EmbeddedStore::open(Arc::new(disk), options).map_err(|error| blame_keys(error, data_dir));
     Ok(Arc::new(store.context("cannot open the store")?))
 }
 

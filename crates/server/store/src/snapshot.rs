@@ -217,7 +217,7 @@ pub(crate) fn scan(
 pub(crate) fn decode_error(error: DecodeError, path: &str, offset: u64) -> StoreError {
     match error {
         DecodeError::Malformed(what) => StoreError::corrupt(path, offset, what),
-        // The record has matched its checksum. Taking it for corrupt would let a repair drop every Secret.
+        // The record has matched its checksum, so the key is at fault and a repair would not help.
         DecodeError::Undecipherable { key } => StoreError::Encryption(format!(
             "failed to decrypt the value of {key} in {path}: its encryption key has changed"
         )),

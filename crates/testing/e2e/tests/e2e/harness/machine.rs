@@ -251,6 +251,16 @@ impl Cluster {
         &self.name
     }
 
+    /// A line of shell that lists this machine's cgroups whose path matches `pattern`. A search of all cgroups would fail
+    /// whenever another test removes one.
+    pub fn find_cgroups(&self, pattern: &str) -> String {
+        let own = format!("skiff-{}", self.name);
+        format!(
+            "for root in /sys/fs/cgroup/{own}* /sys/fs/cgroup/*/{own}*; do \
+             ! test -d $root || find $root -ignore_readdir_race -type d -path '*/{own}{pattern}'; done"
+        )
+    }
+
     /// The first process of its machine.
     pub fn holder(&self) -> &str {
         &self.holder

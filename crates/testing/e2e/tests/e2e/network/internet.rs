@@ -85,9 +85,9 @@ fn forwards(laptop: &Cluster) -> bool {
 fn traces(laptop: &Cluster) -> String {
     laptop.inside(&format!(
         "ip -brief link; ip -brief address; ip route; ip rule; nft list ruleset; cat /proc/sys/net/ipv4/ip_forward; \
-         ls -A {}; find /sys/fs/cgroup -path '*/skiff-{}*' -type d; ps -e -o args | grep 'cluster run-[a-z]'; cat /proc/self/mounts",
+         ls -A {}; {}; ps -e -o args | grep 'cluster run-[a-z]'; cat /proc/self/mounts",
         laptop.state().join("clusters").display(),
-        laptop.name()
+        laptop.find_cgroups("*")
     ))
 }
 

@@ -98,7 +98,7 @@ fn traces(cluster: &Cluster) -> BTreeMap<&'static str, String> {
             ),
         ),
         ("links", "ip -brief link | awk '{ print $1 }'".to_owned()),
-        ("cgroups", format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*' | sort", cluster.name())),
+        ("cgroups", format!("{} | sort", cluster.find_cgroups("/*"))),
         // Sorted, because a table that is loaded again moves to the end of the ruleset. A restarted runtime listens
         // on another port.
         (

@@ -92,8 +92,7 @@ fn a_sandbox_that_the_runtime_forgets_leaves_no_cgroup_or_process() {
     cluster.inside(&format!("rm {switch}"));
     wait_until_passed(&cluster.data(), "a second pod");
 
-    let cgroups =
-        cluster.inside(&format!("find /sys/fs/cgroup -type d -path '*/skiff-{}/*'", cluster.name()));
+    let cgroups = cluster.inside(&cluster.find_cgroups("/*"));
     for id in std::fs::read_to_string(forgotten).expect("runc has created a sandbox").lines() {
         assert!(!cgroups.contains(id), "the cgroup of {id} is left:\n{cgroups}");
     }

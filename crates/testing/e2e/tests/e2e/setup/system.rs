@@ -237,8 +237,7 @@ fn uninstall_leaves_nothing(name: &str, runtime: Runtime) {
     assert!(kept.contains("Skiff was uninstalled; its data directory was kept"), "{kept}");
     assert_eq!(machine(&cluster), before);
     assert!(cluster.data().join("server/db").exists(), "the data is kept");
-    let groups = format!("find /sys/fs/cgroup -path '*/skiff-{}/kubepods*' -type d", cluster.name());
-    assert_eq!(cluster.inside(&groups), "");
+    assert_eq!(cluster.inside(&cluster.find_cgroups("/kubepods*")), "");
 
     cluster.inside(&uninstall);
     assert_eq!(machine(&cluster), before);

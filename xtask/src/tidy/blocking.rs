@@ -20,6 +20,7 @@ const EXEMPT: &[&str] = &[
     "support/host/src/heartbeat.rs",
     // Walks over trees, which are offloaded as a whole.
     "runtime/image-store/src/unpack",
+    "support/file-tree",
     "support/host/src/disk_usage.rs",
     "support/host/src/fs_group.rs",
     "support/host/src/remove.rs",

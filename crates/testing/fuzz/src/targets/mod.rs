@@ -5,6 +5,7 @@ mod languages;
 mod server;
 mod streams;
 mod values;
+mod volumes;
 
 /// A parser that untrusted input reaches.
 #[derive(Clone, Copy, Debug)]
@@ -57,6 +58,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "strategic_merge_patches", run: values::strategic_merge_patches },
     Target { name: "tokens", run: languages::tokens },
     Target { name: "trace_contexts", run: languages::trace_contexts },
+    Target { name: "volume_streams", run: volumes::volume_streams },
     Target { name: "websocket_channels", run: streams::websocket_channels },
     Target { name: "websocket_frames", run: streams::websocket_frames },
     Target { name: "yaml", run: values::yaml },

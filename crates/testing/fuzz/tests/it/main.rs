@@ -46,5 +46,5 @@ targets! {
     json_patches key_files kubeconfigs label_selectors managed_fields merge_patches objects printer_columns protobuf quantities requests
     schedules sign_in snapshots spdy_frames strategic_merge_patches tokens trace_contexts websocket_frames yaml history_files
     image_archives image_layers image_manifests
-    spdy_requests websocket_channels
+    spdy_requests volume_streams websocket_channels
 }

@@ -1,0 +1,34 @@
+//! Change detection, moves and reflink copies of directory trees. Every function blocks.
+//!
+//! This runs as root on trees that a hostile pod is changing, and on streams from a hostile node. Every call is relative
+//! to a descriptor and follows no symlink. Only directories and regular files are opened. A mount point counts as an
+//! empty directory, and an entry that vanishes or is replaced during a walk is left out.
+//!
+//! A copy has the source's owners, modes, mtimes, symlinks, hard links, holes, special files and extended attributes
+//! (`user.*`, `trusted.*`, `security.capability` and POSIX ACLs). Entries are tracked by path, so whatever is renamed is
+//! copied again. [`Limit`] lists the limits.
+//!
+//! `scan` turns a `walk` into `change`s, which `apply` performs, either directly or at the other end of a `wire`.
+
+mod apply;
+mod baseline;
+mod blocks;
+mod change;
+mod clone;
+mod error;
+mod hash;
+mod holes;
+mod metadata;
+mod open;
+mod scan;
+mod settle;
+mod transfer;
+mod walk;
+mod wire;
+
+pub use baseline::{Baseline, has_backdated_changes, survey};
+pub use clone::{Cloner, can_clone};
+pub use error::{Error, Limit};
+pub use holes::punch_holes;
+pub use transfer::{Pass, Receiver, Sender};
+pub use walk::Survey;

@@ -1,0 +1,9 @@
+//! These tests run as root, and mount file systems in mount namespaces of their own.
+
+mod baseline;
+mod clones;
+mod holes;
+mod moves;
+mod races;
+mod streams;
+mod support;

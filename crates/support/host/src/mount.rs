@@ -145,6 +145,8 @@ pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, mount_poi
 pub struct Mount {
     /// Mount point.
     pub at: PathBuf,
+    /// The file system's `MAJOR:MINOR`. Unlike `st_dev`, it is the same for all subvolumes of a btrfs.
+    pub device: String,
     /// File system type.
     pub kind: String,
     /// Options of the file system itself.
@@ -185,10 +187,11 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let kind = right.next()?.to_owned();
     let options = right.nth(1).unwrap_or_default().split(',').map(str::to_owned).collect();
 
+    let device = left.split(' ').nth(2)?.to_owned();
     let has_tag = |tag: &str| left.split(' ').skip(6).any(|field| field.starts_with(tag));
     let is_shared = has_tag("shared:");
     let is_slave = has_tag("master:");
-    Some(Mount { at: PathBuf::from(unescape(at)), kind, options, is_shared, is_slave })
+    Some(Mount { at: PathBuf::from(unescape(at)), device, kind, options, is_shared, is_slave })
 }
 
 /// The table writes blanks and backslashes as three octal digits.

@@ -5,6 +5,7 @@
 //! `thresholds`, `rank` and `limits` decide, and are pure. Dead containers are removed by their pod's worker, not here.
 
 mod admit;
+mod disks;
 mod limits;
 mod rank;
 mod thresholds;
@@ -24,6 +25,7 @@ use k8s_openapi::api::core::v1::Pod;
 use offload::Mutex;
 use tokio::sync::watch;
 
+use self::disks::Devices;
 use self::limits::{exceeded_limit, has_limits};
 use self::rank::{Candidate, ContainerUsage, PodUsage, eviction_message, rank_for_eviction};
 use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate_thresholds};
@@ -31,6 +33,7 @@ use crate::config::eviction::{Condition, EvictionSettings, Signal};
 use crate::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::EVICTED;
+use crate::local_path::EvictingDisks;
 use crate::metrics::{Kind, Page};
 use crate::pod::{is_critical, uid};
 use crate::stats::{ContainerSample, PodDisks, Stats, StatsError};
@@ -82,6 +85,7 @@ pub(crate) struct EvictionManager {
     /// Bytes of memory that pods may use together.
     pub pods_memory: u64,
     pub conditions: watch::Sender<Conditions>,
+    pub disks: watch::Sender<EvictingDisks>,
 }
 
 struct EvictedPod {
@@ -92,8 +96,9 @@ struct EvictedPod {
 impl EvictionManager {
     pub async fn run(self) {
         let mut history = ThresholdHistory::default();
+        let mut devices = Devices::default();
         loop {
-            let evicted = self.synchronize(&mut history).await.unwrap_or_else(|error| {
+            let evicted = self.synchronize(&mut history, &mut devices).await.unwrap_or_else(|error| {
                 tracing::warn!(%error, "failed to evaluate eviction thresholds");
                 Vec::new()
             });
@@ -112,7 +117,11 @@ impl EvictionManager {
     }
 
     /// One evaluation. Returns the pods that it evicted.
-    async fn synchronize(&self, history: &mut ThresholdHistory) -> Result<Vec<EvictedPod>, StatsError> {
+    async fn synchronize(
+        &self,
+        history: &mut ThresholdHistory,
+        devices: &mut Devices,
+    ) -> Result<Vec<EvictedPod>, StatsError> {
         let observations = self.observe_signals().await?;
         let verdict = evaluate_thresholds(&self.settings, &observations, history, self.clock.now());
         self.conditions.send_if_modified(|current| {
@@ -120,6 +129,9 @@ impl EvictionManager {
             current.clone_from(&verdict.conditions);
             changed
         });
+
+        // Before any eviction, so that the volumes are measured by the time that somebody asks for its cause.
+        self.announce_disks(devices, &observations, &history.met_signals).await;
 
         let over_limits = self.enforce_limits().await?;
         // As in upstream's `synchronize`, an eviction for a storage limit ends this round: it may relieve the pressure too.
@@ -129,6 +141,22 @@ impl EvictionManager {
 
         let Some(shortage) = verdict.shortage else { return Ok(Vec::new()) };
         Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
+    }
+
+    async fn announce_disks(&self, devices: &mut Devices, observations: &Observations, met: &[Signal]) {
+        let image_fs = self.images.image_fs_mount_point().await;
+        match devices.look_up(&self.data_dir, image_fs.as_deref()) {
+            // The path that an external runtime reports may not exist here. Its signals are then those of nodefs.
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(%error, "failed to find the devices of nodefs and imagefs");
+            }
+            _ => {}
+        }
+
+        let disks = devices.describe(observations, met);
+        if *self.disks.borrow() != disks {
+            self.disks.send_replace(disks);
+        }
     }
 
     async fn observe_signals(&self) -> Result<Observations, StatsError> {

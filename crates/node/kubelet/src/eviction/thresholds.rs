@@ -32,6 +32,8 @@ pub(crate) struct ThresholdHistory {
     reclaiming: BTreeSet<ThresholdKey>,
     /// When each condition was last true.
     last_true_at: BTreeMap<Condition, Timestamp>,
+    /// The signals whose threshold was met since their condition became true.
+    pub met_signals: Vec<Signal>,
 }
 
 /// A threshold that requires an eviction now.
@@ -72,10 +74,14 @@ pub(crate) fn evaluate_thresholds(
     for (key, shortage) in &met {
         history.met_since.entry(*key).or_insert(now);
         history.last_true_at.insert(shortage.threshold.signal.condition(), now);
+        if !history.met_signals.contains(&key.signal) {
+            history.met_signals.push(key.signal);
+        }
     }
 
     // A condition outlasts its threshold by the transition period, so that it does not flap.
     history.last_true_at.retain(|_, at| *at == now || *at + settings.transition > now);
+    history.met_signals.retain(|signal| history.last_true_at.contains_key(&signal.condition()));
 
     // A soft threshold sets its condition at once, but evicts only after its grace period; see upstream's `thresholdsMetGracePeriod`.
     met.retain(|key, shortage| match shortage.threshold.grace {

@@ -217,7 +217,7 @@ impl ImageGcManager {
     }
 
     /// The mount point of imagefs, once the runtime has reported it.
-    async fn image_fs_mount_point(&self) -> Option<PathBuf> {
+    pub async fn image_fs_mount_point(&self) -> Option<PathBuf> {
         let mut mount_point = self.mount_point.lock().await;
         if mount_point.is_none() {
             let reported = self.runtime.filesystems().await.ok()?;

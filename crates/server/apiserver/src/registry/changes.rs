@@ -52,10 +52,26 @@ pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
         return true;
     }
 
-    if !is_equal_except(&new["metadata"], &old["metadata"], &["managedFields", "generation"]) {
+    if !is_equal_except(&new["metadata"], &old["metadata"], &["managedFields", "generation", "annotations"]) {
+        return true;
+    }
+    if !is_equal_except(
+        &new["metadata"]["annotations"],
+        &old["metadata"]["annotations"],
+        status_annotations(call),
+    ) {
         return true;
     }
     call.info.subresource != "status" && !is_equal_except(new, old, &["metadata", "status"])
+}
+
+/// The annotations with the status of local-path volumes, for which the API has no field.
+fn status_annotations(call: &ResourceCall) -> &'static [&'static str] {
+    match (&*call.stored.group, &*call.stored.plural) {
+        ("", "nodes") => &[pod_rules::volume_usage::USAGE],
+        ("", "persistentvolumeclaims") => &[pod_rules::volume_status::STATUS],
+        _ => &[],
+    }
 }
 
 /// Records a committed write of the object with this key in the store.

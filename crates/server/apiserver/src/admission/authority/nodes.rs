@@ -6,6 +6,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use pod_rules::helm::{CONTROL_PLANE_LABEL, NODE_LABEL};
 use pod_rules::local_path::DIRECTORY;
+use pod_rules::volume_usage::USAGE;
 
 use super::write::{Authority, Write};
 use crate::authz::Authorizer;
@@ -57,12 +58,15 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
     }
 
     // The provisioner creates PVs below this directory, so whoever chooses it can lead other users' volumes to any path of
-    // the host. It is a part of the node's status, and needs the same permission.
-    if write.request.operation == Operation::Update && sets_annotation(write, DIRECTORY) {
+    // the host. False usage would have `skiff why` advise deleting another's data. Both are a part of the node's status, and
+    // need the same permission.
+    if write.request.operation == Operation::Update
+        && let Some(key) = [DIRECTORY, USAGE].into_iter().find(|key| sets_annotation(write, key))
+    {
         let status_write = RequestInfo { subresource: "status".to_owned(), ..write.request.info.clone() };
         if !write.allows(&status_write).await? {
             return Err(write.refuse(format_args!(
-                "setting the annotation {DIRECTORY} requires permission to write nodes/status"
+                "setting the annotation {key} requires permission to write nodes/status"
             )));
         }
     }

@@ -310,8 +310,10 @@ fn node_annotations_do_not_move_or_remove_volumes(cluster: &Cluster, shop: &Shop
     };
     until(30, "the role takes effect", || annotate("example.com/note=1").is_ok());
 
-    let refusal = annotate("local-path.skiff.dev/folder=/elsewhere").expect_err("only the node chooses it");
-    assert!(refusal.contains("nodes/status"), "{refusal}");
+    for pair in ["local-path.skiff.dev/folder=/elsewhere", "local-path.skiff.dev/usage=false"] {
+        let refusal = annotate(pair).expect_err("only the node sets it");
+        assert!(refusal.contains("nodes/status"), "{refusal}");
+    }
 
     annotate(&format!("remove.local-path.skiff.dev/{}=wanted", shop.volume)).expect("an ordinary annotation");
     cluster.wait_for(30, "node/skiff-node", ".metadata.annotations", |all| !all.contains(&shop.volume));

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::explanation::{Cause, Reference, merge_causes};
 use crate::helm_charts;
+use crate::local_volumes::stranded;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, uses_pvc};
 use crate::text::Quoted;
@@ -51,7 +52,7 @@ pub fn is_blocked(snapshot: &ClusterSnapshot, object: &Value) -> bool {
         .filter(|node| node.metadata.name.as_deref() == object["spec"]["nodeName"].as_str());
     object["metadata"]["deletionTimestamp"].is_string()
         && (object["metadata"]["finalizers"][0].is_string()
-            || nodes.any(|node| crate::nodes::readiness(node) == "Unknown"))
+            || nodes.any(|node| crate::node_state::readiness(node) == "Unknown"))
 }
 
 /// What a deleted object waits for; `None` if it is not being deleted. `dependents` gives the problems of what it owns.
@@ -78,6 +79,7 @@ pub fn pending_cause(
         && let Some(pod) = decode_as::<Pod>(object)
     {
         because.push(pod_termination_cause(snapshot, &pod));
+        because.extend(stranded::pod_causes(snapshot, &pod));
     }
 
     // The timestamp is the end of the grace period, if there is one.
@@ -187,7 +189,7 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
             Cause::new(text!("its node {} no longer exists, so the controller manager deletes the pod", node))
                 .note()
         }
-        Some(known) if crate::nodes::readiness(known) == "Unknown" => {
+        Some(known) if crate::node_state::readiness(known) == "Unknown" => {
             let force_delete = ShellCommand::new("kubectl delete pod")
                 .operand(pod.metadata.name.as_deref().unwrap_or_default())
                 .flag("--force")

@@ -9,8 +9,15 @@ use small_code::CollectBTree;
 pub const HIDDEN: &str = "(hidden)";
 /// Changes with every `kubectl apply`, and repeats the whole object.
 const LAST_APPLIED: &str = r#"metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]"#;
-const IGNORED: [&str; 4] =
-    ["status", "metadata.managedFields", "metadata.generation", "metadata.resourceVersion"];
+/// The annotations are the status of a local-path volume, on its PVC and its Node.
+const IGNORED: [&str; 6] = [
+    "status",
+    "metadata.managedFields",
+    "metadata.generation",
+    "metadata.resourceVersion",
+    r#"metadata.annotations["volume.skiff.dev/status"]"#,
+    r#"metadata.annotations["local-path.skiff.dev/usage"]"#,
+];
 
 /// What changes below a longer path is one change. Each field repeats the path above it, and a key may be of any length.
 pub const MAX_PATH_BYTES: usize = 512;
@@ -193,6 +200,13 @@ mod tests {
             r#"spec.env[1].name ["b","a"]"#,
         ];
         assert_eq!(listed(&before, &after, false), expected);
+    }
+
+    #[test]
+    fn the_status_of_a_volume_is_no_change() {
+        let annotations =
+            json!({pod_rules::volume_status::STATUS: "{}", pod_rules::volume_usage::USAGE: "{}"});
+        assert_eq!(changes(&json!({}), &json!({"metadata": {"annotations": annotations}}), false), []);
     }
 
     #[test]

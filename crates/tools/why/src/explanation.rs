@@ -69,6 +69,8 @@ pub struct Cause {
     pub(crate) weight: Weight,
     /// Whether the problem is that a change does not reach the pods.
     pub(crate) is_pending_change: bool,
+    /// Whether it is a volume on a node that its pod cannot use.
+    pub(crate) is_stranded_volume: bool,
     /// If set, this is a placeholder for the problems of these objects, if they have any.
     pub(crate) reference: Option<Reference>,
 }
@@ -217,6 +219,11 @@ impl Cause {
             Some(command) => format!("{}: {}", fix.trim_end_matches('.'), command.line),
             None => fix.to_owned(),
         })
+    }
+
+    /// The remedy, if the cause is a volume on a node that its pod cannot use. That consists of Skiff's words and of names.
+    pub fn stranded_volume_remedy(&self) -> Option<Text> {
+        if self.is_stranded_volume { self.remedy().map(|remedy| Text::own(&remedy)) } else { None }
     }
 
     pub(crate) fn to_value(&self) -> Value {

@@ -7,6 +7,7 @@
 //!
 //! `rules` selects by kind. `workloads` and `jobs` lead to `pods`, and those to `scheduling` or `containers`, whose errors
 //! `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
+//! `local_volumes` adds what concerns local-path volumes to the rules for nodes, pods and PVCs.
 //!
 //! A rule states a cause as a [`Text`], in which what others wrote is [`Quoted`], and its remedy as [`Advice`], which cannot hold
 //! their text. `metering`, `pruning` and the allowances in `evidence` and `follow` limit what their objects cost the reader.
@@ -49,10 +50,12 @@ mod images;
 mod ingresses;
 mod jobs;
 mod kubeconfig;
+mod local_volumes;
 mod logs;
 mod metering;
 mod missing_data;
 mod network_policies;
+mod node_state;
 mod nodes;
 mod permissions;
 mod pod_volumes;
@@ -69,6 +72,7 @@ mod requests;
 mod resource_claims;
 mod route;
 mod rules;
+mod scheduler_cache;
 mod scheduling;
 mod selectors;
 mod service_ports;

@@ -7,6 +7,7 @@ use pod_rules::status;
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, Loss};
 
 use crate::explanation::{Cause, Diagnosis};
+use crate::local_volumes::backups;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, uses_pvc};
 use crate::text::Quoted;
@@ -15,7 +16,7 @@ pub const STATE: &str = "lacks its data";
 
 /// The state of a bound PVC. A kubelet looks at its volume only for a pod that is to start, so without one a report may be outdated.
 pub fn diagnose_bound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
-    let (Some(report), Some(cause)) = (volume_data::reported_loss(claim), cause(claim)) else {
+    let (Some(report), Some(cause)) = (volume_data::reported_loss(claim), cause(snapshot, claim)) else {
         return ("is bound".into(), Vec::new());
     };
 
@@ -33,13 +34,15 @@ pub fn diagnose_bound(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim)
 }
 
 /// The loss that a kubelet has reported on the PVC.
-pub fn cause(claim: &PersistentVolumeClaim) -> Option<Cause> {
+pub fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
     let report = volume_data::reported_loss(claim)?;
     if volume_data::is_accepted(claim, report.loss) {
         return Some(Cause::new("an empty volume was accepted, and its next pod gets one").note());
     }
 
-    let cause = Cause::new(text!("{}", Quoted::new(report.message))).fix(match report.loss {
+    // It is printed before the remedy that accepts an empty volume.
+    let backup = Vec::from_iter(backups::offer_for_loss(snapshot, claim, report.loss));
+    let cause = Cause::new(text!("{}", Quoted::new(report.message))).because(backup).fix(match report.loss {
         Loss::DiskNotMounted => {
             "Bring the data back by mounting that disk; the pod then starts by itself. \
              Only if the data is lost, or you have moved it, accept the path as it is, which may be empty."

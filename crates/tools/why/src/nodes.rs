@@ -5,12 +5,14 @@ use pod_rules::node_problems;
 use serde_json::Value;
 
 use crate::explanation::{Cause, Diagnosis};
+use crate::local_volumes::disk;
+use crate::node_state::{DISK_PRESSURE, is_cordoned, problem_conditions, readiness};
 use crate::similar::is_similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Quoted;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, node: &Node) -> Diagnosis {
-    let mut causes = problems(node);
+    let mut causes = problems(snapshot, node);
     causes.extend(shared_address(snapshot, node));
     let state = match (causes.is_empty(), is_cordoned(node)) {
         (true, false) => "is ready",
@@ -44,10 +46,6 @@ fn internal_address(node: &Node) -> Option<std::net::IpAddr> {
     if address.is_loopback() { None } else { Some(address) }
 }
 
-pub fn is_cordoned(node: &Node) -> bool {
-    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
-}
-
 /// The labels of a nodeSelector that no node has, each with a similar one if there is any.
 pub fn missing_labels(snapshot: &ClusterSnapshot, selector: &Value) -> Vec<Cause> {
     let existing: Vec<(&String, &String)> =
@@ -74,12 +72,6 @@ pub fn missing_labels(snapshot: &ClusterSnapshot, selector: &Value) -> Vec<Cause
     causes
 }
 
-/// The status of a node's `Ready` condition.
-pub fn readiness(node: &Node) -> &str {
-    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    conditions.find(|condition| condition.type_ == "Ready").map_or("True", |condition| &condition.status)
-}
-
 /// The conditions that say that pods do not start on it.
 pub fn start_problems(node: &Node) -> Vec<Cause> {
     let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
@@ -89,16 +81,21 @@ pub fn start_problems(node: &Node) -> Vec<Cause> {
     conditions.filter(is_problem).map(condition_cause).collect()
 }
 
-/// The conditions that report a problem.
-pub fn problems(node: &Node) -> Vec<Cause> {
-    let conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let problems = conditions.filter(|condition| match condition.type_.as_str() {
-        "Ready" => condition.status != "True",
-        // k3s sets this on its healthy servers.
-        "EtcdIsVoter" => false,
-        _ => condition.status == "True",
-    });
-    problems.take(MAX_PARTS).map(condition_cause).collect()
+/// The conditions that report a problem, with the volumes that fill its disk.
+pub fn problems(snapshot: &ClusterSnapshot, node: &Node) -> Vec<Cause> {
+    let mut causes = Vec::new();
+    for condition in problem_conditions(node).take(MAX_PARTS) {
+        let mut cause = condition_cause(condition);
+        if condition.type_ == DISK_PRESSURE {
+            cause.because = disk::node_causes(snapshot, node);
+        }
+        // The volumes have their own remedies.
+        if !cause.because.is_empty() {
+            cause.fix = None;
+        }
+        causes.push(cause);
+    }
+    causes
 }
 
 fn condition_cause(condition: &NodeCondition) -> Cause {
@@ -108,7 +105,7 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
             .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
         ("Ready", _) => Cause::new(text!("Ready: {}", message))
             .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
-        ("DiskPressure", _) => {
+        (DISK_PRESSURE, _) => {
             Cause::new(text!("DiskPressure: {}", message)).fix("Free disk space on the node.")
         }
         (kind @ ("MemoryPressure" | "PIDPressure" | "NetworkUnavailable"), _) => {
@@ -138,7 +135,7 @@ mod tests {
         for (kind, expected) in [("EtcdIsVoter", 0), ("KernelDeadlock", 1)] {
             let node = json!({"status": {"conditions": [{"type": kind, "status": "True"}]}});
             let node: Node = serde_json::from_value(node).expect("a Node");
-            assert_eq!(problems(&node).len(), expected, "{kind}");
+            assert_eq!(problems(&ClusterSnapshot::default(), &node).len(), expected, "{kind}");
         }
     }
 }

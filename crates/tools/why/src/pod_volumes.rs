@@ -10,17 +10,13 @@ use serde_json::json;
 use crate::advice::{Name, advice};
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::logs::mentions;
-use crate::missing_data;
 use crate::remedy::Effect;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, uses_pvc};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, pvc_named, uses_pvc};
 use crate::sources::PVC;
 use crate::text::Text;
+use crate::{local_volumes, missing_data};
 
 pub const NOT_BOUND: &str = "is not bound";
-
-fn pvc_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolumeClaim> {
-    snapshot.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name)).map(|claim| &**claim)
-}
 
 fn volume_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolume> {
     snapshot
@@ -40,7 +36,8 @@ pub fn blocking_pvcs(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 pub fn pvcs_without_data(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let mut causes = Vec::new();
     for used in volumes::pvcs_of(pod).iter().take(MAX_PARTS) {
-        if let Some(cause) = pvc_named(snapshot, &used.claim).and_then(missing_data::cause) {
+        let Some(claim) = pvc_named(snapshot, &used.claim) else { continue };
+        if let Some(cause) = missing_data::cause(snapshot, claim) {
             let cause = Cause::step(missing_data::STATE, vec![cause]);
             causes.push(cause.about(text!("PersistentVolumeClaim {}", used.claim)));
         }
@@ -51,6 +48,10 @@ pub fn pvcs_without_data(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 fn blocking_pvc(snapshot: &ClusterSnapshot, pod: &Pod, used: &volumes::PvcUse) -> Option<Cause> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+
+    if let Some(hold) = pvc_named(snapshot, &used.claim).and_then(local_volumes::hold) {
+        return Some(hold.about(text!("PersistentVolumeClaim {}", used.claim)));
+    }
 
     let cause = match pvc_named(snapshot, &used.claim) {
         None if !snapshot.has_listed("persistentvolumeclaims") => return None,

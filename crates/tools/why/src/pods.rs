@@ -8,11 +8,12 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use pod_rules::status;
 
 use crate::explanation::{Cause, Diagnosis, merge_causes};
+use crate::local_volumes::{disk, stranded};
 use crate::logs::mentions;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
-use crate::{containers, nodes, pod_volumes, scheduling, sources};
+use crate::{containers, node_state, nodes, pod_volumes, scheduling, sources};
 
 /// A pod that has not started by then is stuck, even if nothing reports an error.
 const MAX_SILENT_SECONDS: i64 = 300;
@@ -27,7 +28,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
     let is_evicted = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
     let causes = match phase {
         "Succeeded" if !is_evicted => Vec::new(),
-        "Succeeded" | "Failed" => failure_causes(&PodSubject::new(snapshot, pod)),
+        "Succeeded" | "Failed" => failure_causes(snapshot, pod),
         _ if status::node_name(pod).is_empty() => scheduling::causes(snapshot, pod),
         _ => scheduled_pod_causes(snapshot, pod),
     };
@@ -53,20 +54,24 @@ fn has_running_container(pod: &Pod) -> bool {
     statuses.any(|status| status.state.as_ref().is_some_and(|state| state.running.is_some()))
 }
 
-fn failure_causes(pod: &PodSubject<'_>) -> Vec<Cause> {
-    let reason = pod.object.str_at("/status/reason");
-    let message = pod.object.str_at("/status/message");
+fn failure_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+    let subject = PodSubject::new(snapshot, pod);
+    let reason = subject.object.str_at("/status/reason");
+    let message = subject.object.str_at("/status/message");
     let cause = Cause::new(Quoted::new(&[reason, ": ", message.trim()].concat()));
 
     vec![match reason {
-        "" => return container_causes(pod),
+        "" => return container_causes(&subject),
         "Evicted" if mentions(message, &["emptydir"]) => {
             cause.fix("Raise the volume's sizeLimit, or write less.")
         }
         "Evicted" if mentions(message, &[" limit"]) => {
             cause.fix("Raise resources.limits.ephemeral-storage, or write less.")
         }
-        "Evicted" => cause.fix("Its node was under resource pressure. Set requests that match its usage."),
+        "Evicted" => match disk::explain_eviction(snapshot, pod, message, &cause) {
+            Some(by_volumes) => by_volumes,
+            None => cause.fix("Its node was under resource pressure. Set requests that match its usage."),
+        },
         "DeadlineExceeded" => cause.fix("Raise activeDeadlineSeconds, or find out what takes so long."),
         _ => cause,
     }]
@@ -78,8 +83,8 @@ fn node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
         || pod.status.as_ref().is_some_and(|status| status.container_statuses.is_some());
     match snapshot.nodes.iter().find(|node| node.metadata.name.as_deref() == Some(name)) {
         // A node under pressure still runs its pods, so only a node that is not ready is a cause.
-        Some(node) if nodes::readiness(node) != "True" => {
-            Some(Cause::new(text!("its node {} is not ready", name)).because(nodes::problems(node)))
+        Some(node) if node_state::readiness(node) != "True" => {
+            Some(Cause::new(text!("its node {} is not ready", name)).because(nodes::problems(snapshot, node)))
         }
         None if snapshot.has_listed("nodes") && !is_reported => Some(
             Cause::new(text!("its node {} does not exist", name))
@@ -102,7 +107,7 @@ fn failing_node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
 
 fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     if let Some(cause) = node_cause(snapshot, pod) {
-        return vec![cause];
+        return [vec![cause], stranded::pod_causes(snapshot, pod)].concat();
     }
 
     // What its containers report only repeats this, or is from before.

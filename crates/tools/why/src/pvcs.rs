@@ -6,11 +6,11 @@ use pod_rules::{status, volumes};
 use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::snapshot::{ClusterSnapshot, event_text, uses_pvc};
 use crate::text::Quoted;
-use crate::{pod_volumes, pods};
+use crate::{local_volumes, pod_volumes, pods};
 
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
     if let Some(diagnosis) = pod_volumes::diagnose_pvc(snapshot, claim) {
-        return diagnosis;
+        return local_volumes::extend_diagnosis(snapshot, claim, diagnosis);
     }
 
     let name = claim.metadata.name.as_deref().unwrap_or_default();

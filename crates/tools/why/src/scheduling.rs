@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::ObjectKey;
-use api_machinery::quantity::{Notation, Quantity};
 use api_machinery::shell::ShellCommand;
 use k8s_openapi::api::core::v1::Pod;
-use pod_rules::partial::PartialPod;
 use pod_rules::{status, taints};
 use scheduler::cache::SchedulerCache;
 use scheduler::decide;
-use scheduler::pod_info::{PendingPod, PodInfo};
+use scheduler::pod_info::PendingPod;
 use scheduler::profile::{NAME, Profile};
 use scheduler::reject::{PodConflict, Reject};
 
 use crate::explanation::{Cause, merge_causes};
+use crate::local_volumes::stranded;
 use crate::remedy::Effect;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::scheduler_cache::build_cache;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
 use crate::{nodes, pod_volumes, resource_claims};
@@ -72,7 +72,7 @@ pub fn causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         Ok(because) => Cause::new(text!("0/{} nodes are available", snapshot.nodes.len())).because(because),
         Err(error) => Cause::new(text!("failed to evaluate the scheduler's filters: {}", error.to_string())),
     };
-    vec![cause]
+    [vec![cause], stranded::pod_causes(snapshot, pod)].concat()
 }
 
 /// The scheduler's own message, or else that it has not acted yet.
@@ -165,7 +165,9 @@ fn problems_of_nodes(snapshot: &ClusterSnapshot, names: &[&str]) -> Vec<Cause> {
         if let Some(name) = node.metadata.name.as_deref()
             && names.contains(&name)
         {
-            causes.extend(nodes::problems(node).into_iter().map(|cause| cause.about(text!("Node {}", name))));
+            causes.extend(
+                nodes::problems(snapshot, node).into_iter().map(|cause| cause.about(text!("Node {}", name))),
+            );
         }
     }
     merge_causes(causes)
@@ -198,40 +200,6 @@ fn host_ports(pod: &Pod) -> Vec<(i32, &str)> {
             Some((port.host_port.filter(|port| *port > 0)?, port.protocol.as_deref().unwrap_or("TCP")))
         })
         .collect()
-}
-
-fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
-    let mut cache = SchedulerCache::default();
-    for node in &snapshot.nodes {
-        cache.set_node(node.metadata.name.as_deref().unwrap_or_default(), node.clone());
-    }
-    for namespace in &snapshot.namespaces {
-        let labels = namespace.metadata.labels.clone().unwrap_or_default();
-        cache
-            .pod_index_mut()
-            .set_namespace(namespace.metadata.name.as_deref().unwrap_or_default(), Some(labels));
-    }
-    snapshot.dra.load(&mut cache.dra);
-
-    let volumes = cache.volumes_mut();
-    for claim in &snapshot.claims {
-        volumes.set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
-    }
-    for volume in &snapshot.volumes {
-        volumes.set_volume(volume.metadata.name.as_deref().unwrap_or_default(), Some(volume.clone()));
-    }
-    for class in &snapshot.classes {
-        volumes.set_class(class.metadata.name.as_deref().unwrap_or_default(), Some(class.clone()));
-    }
-
-    for pod in snapshot.pods.iter().chain(&snapshot.others) {
-        if !status::node_name(pod).is_empty() && !status::is_terminal(pod) {
-            let uid = pod.metadata.uid.as_deref().unwrap_or_default();
-            let info = PodInfo::of(&PartialPod::try_from(&**pod)?);
-            cache.set_pod(&ObjectKey::of(&**pod), uid, status::node_name(pod), info, false);
-        }
-    }
-    Ok(cache)
 }
 
 fn untolerated_taint(cache: &SchedulerCache, slot: usize, pending: &PendingPod) -> String {
@@ -335,15 +303,6 @@ fn taint_cause(taint: &str) -> Cause {
             cause.fix("The taint is removed when the node's condition clears.")
         }
         _ => cause.fix("If the pod is meant to run there, give it a toleration. Removing the taint opens the node to all pods."),
-    }
-}
-
-/// An amount of memory or storage. From 1Mi on it is rounded down to whole mebibytes.
-fn format_bytes(amount: i64) -> Text {
-    let unit = if amount >= 1 << 20 { 1 << 20 } else { 1 << 10 };
-    match amount / unit * unit {
-        ..=0 => text!("{} bytes", amount.max(0)),
-        rounded => text!("{}", Quantity::from_units(rounded, Notation::BinarySi).to_string()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::api::{Decode, to_json_value};
+use api_machinery::quantity::{Notation, Quantity};
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::batch::v1::Job;
@@ -131,6 +132,15 @@ pub fn format_seconds(seconds: i64) -> Text {
     }
 }
 
+/// An amount of memory or storage. From 1Mi on it is rounded down to whole mebibytes.
+pub fn format_bytes(amount: i64) -> Text {
+    let unit = if amount >= 1 << 20 { 1 << 20 } else { 1 << 10 };
+    match amount / unit * unit {
+        ..=0 => text!("{} bytes", amount.max(0)),
+        rounded => text!("{}", Quantity::from_units(rounded, Notation::BinarySi).to_string()),
+    }
+}
+
 /// Moves objects into the snapshots of their namespaces.
 fn move_by_namespace<T>(
     all: &mut Vec<T>,
@@ -147,6 +157,14 @@ fn move_by_namespace<T>(
 /// Whether an object belongs to the one with this UID.
 pub fn owned_by(metadata: &ObjectMeta, uid: &str) -> bool {
     metadata.owner_references.iter().flatten().any(|owner| owner.uid == uid)
+}
+
+pub fn node_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a Node> {
+    snapshot.nodes.iter().map(|node| &**node).find(|node| node.metadata.name.as_deref() == Some(name))
+}
+
+pub fn pvc_named<'a>(snapshot: &'a ClusterSnapshot, name: &str) -> Option<&'a PersistentVolumeClaim> {
+    snapshot.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(name)).map(|claim| &**claim)
 }
 
 pub fn uses_pvc(pod: &Pod, name: &str) -> bool {

@@ -117,6 +117,13 @@ impl Text {
         text
     }
 
+    /// For a sentence that has no part which others wrote.
+    pub(crate) fn own(sentence: &str) -> Text {
+        let mut text = Text::default();
+        text.push(Origin::Own, sentence);
+        text
+    }
+
     fn push(&mut self, origin: Origin, part: &str) {
         let size = self.size();
         if part.is_empty() || size > MAX_TEXT_BYTES {

@@ -1,7 +1,8 @@
 //! Tells the cluster's own components from its users.
 
 /// Users of the control plane's components and of nodes.
-const COMPONENT_USERS: [&str; 3] = ["system:apiserver", "system:cloud-controller-manager", "skiff:servicelb"];
+const COMPONENT_USERS: [&str; 4] =
+    ["system:apiserver", "system:skiff:volumes", "system:cloud-controller-manager", "skiff:servicelb"];
 const COMPONENT_PREFIXES: [&str; 2] = ["system:kube-", "system:node:"];
 /// The service accounts of built-in controllers whose names do not end with `-controller`. Others in `kube-system` may be
 /// an administrator's.

@@ -15,7 +15,7 @@ use crate::snapshot::ClusterSnapshot;
 use crate::sources::{self, SERVICE};
 use crate::subject::PodSubject;
 use crate::text::Quoted;
-use crate::{admission, deletion, nodes, pods, policy_path, similar};
+use crate::{admission, deletion, node_state, nodes, pods, policy_path, similar};
 
 /// A pod that was evicted longer ago has been replaced for good.
 const RECENT_EVICTION_SECONDS: i64 = 600;
@@ -380,7 +380,7 @@ pub fn diagnose_disruption_budget(snapshot: &ClusterSnapshot, budget: &PodDisrup
             expected
         ));
         let is_draining = snapshot.nodes.iter().any(|node| {
-            nodes::is_cordoned(node)
+            node_state::is_cordoned(node)
                 && pods.iter().any(|pod| node.metadata.name.as_deref() == Some(status::node_name(pod)))
         });
         let cause = cause.fix("Add a replica. If the application may lose a pod for a while, lower minAvailable or raise maxUnavailable instead.");

@@ -2,7 +2,9 @@
 
 use serde_json::Value;
 
+use super::revert::VOLUME_ANNOTATIONS;
 use super::timeline::{self, Entry};
+use crate::diff::FieldChange;
 use crate::users::is_component;
 
 /// What the Deployment controller writes after each rollout, possibly through another server.
@@ -22,9 +24,17 @@ pub enum NoIntent {
 pub fn ends_search(entry: &Entry) -> bool {
     let before = entry.before.as_ref();
     let after = entry.after.as_ref();
-    before.is_none()
-        || after.is_none()
-        || (!is_component(&entry.user) && timeline::transition(before, after, false).is_some())
+    if before.is_none() || after.is_none() {
+        return true;
+    }
+    !is_component(&entry.user)
+        && timeline::transition(before, after, false).is_some_and(|(_, fields)| !is_volume_operation(&fields))
+}
+
+/// A backup, restore or move is nothing that a revert could undo.
+fn is_volume_operation(fields: &[FieldChange]) -> bool {
+    let paths = VOLUME_ANNOTATIONS.map(|key| format!("metadata.annotations[{}]", Value::from(key)));
+    !fields.is_empty() && fields.iter().all(|field| paths.contains(&field.path))
 }
 
 /// The change that `--revert` undoes. `entries` are sorted by revision.
@@ -33,7 +43,7 @@ pub fn last_change<'a>(entries: &'a [Entry], current: Option<&Value>) -> Result<
         let is_echo = matches!(row.fields.as_slice(), [field] if field.path == REVISION_ANNOTATION);
         match row.entry {
             Some(entry) if ends_search(entry) => return Ok(entry),
-            None if !is_echo => return Err(NoIntent::Gap),
+            None if !is_echo && !is_volume_operation(&row.fields) => return Err(NoIntent::Gap),
             _ => {}
         }
     }
@@ -62,6 +72,7 @@ mod tests {
             ("system:serviceaccount:kube-system:deployment-controller", 1),
             ("system:serviceaccount:kube-system:horizontal-pod-autoscaler", 1),
             ("system:node:a", 1),
+            ("system:skiff:volumes", 1),
             ("system:serviceaccount:kube-system:admin-user", 2),
             ("system:serviceaccount:ci:release-controller", 2),
             ("system:skiff:addons", 2),
@@ -72,6 +83,23 @@ mod tests {
                 Ok(expected),
                 "{user}"
             );
+        }
+    }
+
+    #[test]
+    fn the_orders_and_reports_of_volumes_are_skipped() {
+        for key in VOLUME_ANNOTATIONS {
+            let mut annotated = state(1);
+            annotated["metadata"]["annotations"] = json!({key: "{}"});
+            let entries = [update(1, "ann"), Entry { after: Some(annotated.clone()), ..update(2, "ann") }];
+
+            for recorded in [&entries[..], &entries[..1]] {
+                assert_eq!(
+                    last_change(recorded, Some(&annotated)).map(|entry| entry.revision),
+                    Ok(1),
+                    "{key}"
+                );
+            }
         }
     }
 

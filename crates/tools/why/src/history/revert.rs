@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use http::Method;
+use pod_rules::{volume_record, volume_status, volume_usage};
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
@@ -18,6 +19,9 @@ use crate::hazards::{self, Hazard};
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
 /// The fields that an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
 const KEPT_METADATA: [&str; 4] = ["uid", "resourceVersion", "finalizers", "ownerReferences"];
+/// The orders and reports of local-path volumes, which belong to no version. An old order would be carried out again.
+pub const VOLUME_ANNOTATIONS: [&str; 4] =
+    [volume_status::REQUEST, volume_status::STATUS, volume_record::RECORD, volume_usage::USAGE];
 /// Counters of rollouts, which advance whatever the user writes.
 const ROLLOUT_COUNTERS: [&str; 2] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
@@ -263,6 +267,7 @@ pub fn object_to_write(version: &Value, current: Option<&Value>) -> Value {
     let mut object = version.as_object().cloned().unwrap_or_default();
     object.remove("status");
     let mut metadata = pick_metadata(version, &RESTORED_METADATA);
+    keep_volume_annotations(&mut metadata, current.unwrap_or(&Value::Null));
 
     if let Some(current) = current {
         metadata.extend(pick_metadata(current, &KEPT_METADATA));
@@ -275,6 +280,20 @@ pub fn object_to_write(version: &Value, current: Option<&Value>) -> Value {
     Value::Object(object)
 }
 
+fn keep_volume_annotations(metadata: &mut Map<String, Value>, current: &Value) {
+    let mut annotations =
+        metadata.remove("annotations").unwrap_or_default().as_object().cloned().unwrap_or_default();
+    for key in VOLUME_ANNOTATIONS {
+        match current["metadata"]["annotations"].get(key) {
+            Some(value) => annotations.insert(key.to_owned(), value.clone()),
+            None => annotations.remove(key),
+        };
+    }
+    if !annotations.is_empty() {
+        metadata.insert("annotations".to_owned(), annotations.into());
+    }
+}
+
 fn pick_metadata(object: &Value, fields: &[&str]) -> Map<String, Value> {
     let metadata = &object["metadata"];
     fields.iter().filter_map(|&field| Some((field.to_owned(), metadata.get(field)?.clone()))).collect_btree()
@@ -284,6 +303,21 @@ fn pick_metadata(object: &Value, fields: &[&str]) -> Map<String, Value> {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn an_order_for_a_volume_is_never_given_again() {
+        let pvc = |annotations: Value| json!({"metadata": {"name": "db", "annotations": annotations}});
+        let ordered =
+            pvc(json!({volume_status::REQUEST: "restore", volume_status::STATUS: "old", "team": "a"}));
+        let taken = pvc(json!({volume_status::STATUS: "new", "team": "b"}));
+        let expected = pvc(json!({volume_status::STATUS: "new", "team": "a"}));
+
+        let undo = Edit::Undo { before: &ordered, after: &taken, author: "ann" };
+        for edit in [Edit::Restore(&ordered), undo] {
+            assert_eq!(edit.apply(&taken).expect("no conflict"), expected);
+        }
+        assert_eq!(object_to_write(&ordered, None), pvc(json!({"team": "a"})));
+    }
 
     #[test]
     fn only_what_users_own_is_restored() {

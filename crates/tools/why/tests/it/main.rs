@@ -5,6 +5,7 @@ mod harm;
 mod hostile;
 mod requesting;
 mod terminal;
+mod volumes;
 
 use std::sync::Arc;
 

@@ -1,0 +1,102 @@
+//! Volumes on a node that is cordoned, unreachable or deleted. Their pods can run nowhere else.
+
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use pod_rules::volume_status::{self, Action, Status};
+use pod_rules::{status, volumes};
+
+use super::{backups, command, destination, label, name, namespace};
+use crate::advice::{Name, advice};
+use crate::explanation::Cause;
+use crate::node_state;
+use crate::remedy::Effect;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, node_named, pvc_named, uses_pvc};
+use crate::text::Text;
+
+/// The PVCs that tie a pod to a node on which it cannot run.
+pub fn pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+    let is_waiting = status::node_name(pod).is_empty();
+    let mut causes = Vec::new();
+    for used in volumes::pvcs_of(pod).iter().take(MAX_PARTS).take_while(|_| snapshot.has_time()) {
+        if let Some(claim) = pvc_named(snapshot, &used.claim)
+            && let Some(cause) = cause(snapshot, claim, is_waiting)
+        {
+            causes.push(cause.about(label(claim)));
+        }
+    }
+    causes
+}
+
+pub fn claim_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {
+    let mut waiting =
+        snapshot.pods.iter().filter(|pod| status::is_active(*pod) && status::node_name(*pod).is_empty());
+    cause(snapshot, claim, waiting.any(|pod| uses_pvc(pod, name(claim))))
+}
+
+/// Only a cluster with the volume controller has statuses, and can follow this advice.
+fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, has_waiting_pod: bool) -> Option<Cause> {
+    let status = volume_status::status(claim)?;
+    let is_leaving = status.activity.as_ref().is_some_and(|activity| activity.action != Action::Backup);
+    if !volumes::is_bound(claim) || status.node.is_empty() {
+        return None;
+    }
+
+    let node = node_named(snapshot, &status.node);
+    let (state, is_lost) = match node {
+        None if snapshot.has_listed("nodes") => ("no longer exists", true),
+        Some(node) if node_state::readiness(node) == "Unknown" => ("is unreachable", true),
+        Some(node) if node_state::is_cordoned(node) && has_waiting_pod => ("is cordoned", false),
+        _ => return None,
+    };
+    let what = text!("its data is on node {}, which {}", status.node, Text::from(state));
+
+    let cause = if is_leaving {
+        Cause::new(text!("{}; a move or a restore is in progress", what))
+    } else if is_lost {
+        offer_restore(snapshot, claim, &status, what)
+    } else {
+        offer_move(snapshot, claim, &status, what)
+    };
+    Some(Cause { is_stranded_volume: true, ..cause })
+}
+
+fn offer_move(
+    snapshot: &ClusterSnapshot,
+    claim: &PersistentVolumeClaim,
+    status: &Status,
+    what: Text,
+) -> Cause {
+    match destination::choose(snapshot, claim, &status.node, status.used_bytes) {
+        Some(node) => Cause::new(what)
+            .fix("To run the pod on another node, move the volume.")
+            .command(Effect::MayFix, command(Action::Move, claim).option("--to", node)),
+        None => Cause::new(what).fix(advice!(
+            "No other node could take it and its pod now. Once one can, run `skiff volume move {} -n {} --to NODE`.",
+            Name::new(name(claim)),
+            Name::new(namespace(claim))
+        )),
+    }
+}
+
+fn offer_restore(
+    snapshot: &ClusterSnapshot,
+    claim: &PersistentVolumeClaim,
+    status: &Status,
+    what: Text,
+) -> Cause {
+    let Some(age) = backups::last_age(snapshot, status) else {
+        return Cause::new(text!("{}, and it has no backup", what))
+            .fix("Bring that node back with its disk.");
+    };
+
+    let cause = Cause::new(text!("{}; it was last backed up {} ago", what, age));
+    match destination::choose(snapshot, claim, &status.node, status.backups.last().map(|backup| backup.bytes)) {
+        Some(node) => cause
+            .fix("Bring that node back. Only if it is lost, restore the backup, which lacks later changes.")
+            .command(Effect::MayFix, command(Action::Restore, claim).option("--to", node)),
+        None => cause.fix(advice!(
+            "Bring that node back. If it is lost, add one that can run the pod, and run `skiff volume restore {} -n {} --to NODE`.",
+            Name::new(name(claim)),
+            Name::new(namespace(claim))
+        )),
+    }
+}

@@ -12,7 +12,7 @@ use why::{ObjectQuery, text};
 
 use crate::actions::{self, ActionLog};
 use crate::change::{Change, abbreviate};
-use crate::checks::{self, add_root_causes};
+use crate::checks::{self, add_root_causes, add_volume_remedies};
 use crate::effects::{self, Comparison, Edit};
 use crate::finding::{Category, Finding, Outcome};
 use crate::prepare::PreparedCluster;
@@ -118,9 +118,19 @@ async fn try_change(cluster: &Arc<PreparedCluster>, change: &Change, seed: u64) 
 
     if seed == 0 {
         let client = control_plane.direct_client();
-        let stuck = outcome.findings.iter_mut().filter(|finding| needs_explanation(finding));
+        // After an upgrade of nodes, the copy has lost the volumes that were to be moved before.
+        let may_strand_volumes = matches!(change, Change::Drain(_) | Change::Lose(_));
+        let stuck = outcome.findings.iter_mut().filter(|finding| {
+            needs_explanation(finding) || (may_strand_volumes && has_stuck_volume(&comparison, finding))
+        });
         for finding in stuck.take(EXPLANATION_BUDGET / after.pods.len().max(100)) {
-            explain(&client, finding).await;
+            let causes = find_causes(&client, finding).await;
+            if needs_explanation(finding) {
+                add_root_causes(&causes, &mut finding.reasons);
+            }
+            if may_strand_volumes {
+                add_volume_remedies(&causes, &mut finding.reasons);
+            }
         }
     }
     Ok(outcome)
@@ -144,12 +154,27 @@ fn needs_explanation(finding: &Finding) -> bool {
     }
 }
 
+/// A StatefulSet's pod on a lost node is never Pending, since it is not replaced.
+fn has_stuck_volume(comparison: &Comparison<'_>, finding: &Finding) -> bool {
+    let mut pods = comparison.after.pods.values().filter(|pod| pod.workload == finding.subject);
+    finding.category == Category::Unavailable && pods.any(|pod| !pod.mounted_pvcs.is_empty())
+}
+
 /// Adds the root causes that `skiff why` finds in the copy.
 pub async fn explain(client: &kube::Client, finding: &mut Finding) {
+    let causes = find_causes(client, finding).await;
+    add_root_causes(&causes, &mut finding.reasons);
+}
+
+/// A failure becomes a reason of the finding.
+async fn find_causes(client: &kube::Client, finding: &mut Finding) -> Vec<why::Cause> {
     let query = ObjectQuery { kind: finding.subject.kind.clone(), name: finding.subject.name.clone() };
     match why::explain_object(client, &finding.subject.namespace, &query).await {
-        Ok(explanation) => add_root_causes(&explanation.causes, &mut finding.reasons),
-        Err(error) => finding.reasons.push(text!("cannot explain it further: {}", error)),
+        Ok(explanation) => explanation.causes,
+        Err(error) => {
+            finding.reasons.push(text!("cannot explain it further: {}", error));
+            Vec::new()
+        }
     }
 }
 

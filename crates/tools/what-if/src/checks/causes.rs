@@ -20,6 +20,18 @@ pub fn add_root_causes(causes: &[Cause], reasons: &mut Vec<Text>) {
     }
 }
 
+/// Adds the local-path volumes that keep pods from running, each followed by the command that moves or restores it.
+pub fn add_volume_remedies(causes: &[Cause], reasons: &mut Vec<Text>) {
+    for cause in causes {
+        if let Some(remedy) = cause.stranded_volume_remedy() {
+            let reason = text!("{}: {}", abbreviate(&cause.objects), cause.what);
+            reasons.retain(|known| *known != reason && *known != remedy);
+            reasons.extend([reason, remedy]);
+        }
+        add_volume_remedies(&cause.because, reasons);
+    }
+}
+
 /// The causes that state a problem. Those above them only say where to look.
 pub fn problems(causes: &[Cause]) -> Vec<&Cause> {
     let mut found = Vec::new();

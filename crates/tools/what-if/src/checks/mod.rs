@@ -14,7 +14,7 @@ use crate::effects::Comparison;
 use crate::finding::Outcome;
 use crate::prepare::PreparedCluster;
 use crate::sandbox::ControlPlane;
-pub use causes::add_root_causes;
+pub use causes::{add_root_causes, add_volume_remedies};
 use copies::Copies;
 
 pub async fn run(

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use api_machinery::meta;
 use import::copy::Objects;
+use pod_rules::{volume_status, volume_usage};
 use serde_json::Value;
 
 use crate::actions::ActionLog;
@@ -154,14 +155,14 @@ impl Edit {
         names.any(|name| !matches!(name, "metadata" | "status") && self.old[name] != self.new[name])
     }
 
-    /// The keys of the annotations that differ, apart from the records of kubectl, Helm and the copy itself.
+    /// The keys of the annotations that differ, apart from the records of kubectl, Helm, local-path volumes and the copy itself.
     pub fn changed_annotations(&self) -> Vec<&str> {
         let [old, new] = [&self.old, &self.new].map(|object| &object["metadata"]["annotations"]);
         let mut keys = Vec::from_iter(fields(old).chain(fields(new)).map(|(key, _)| key.as_str()));
         keys.retain(|key| {
             old[key] != new[key] && !key.starts_with("kubectl.kubernetes.io/") && !key.contains("helm.sh/")
         });
-        keys.retain(|key| *key != OPERATOR_FINALIZERS);
+        keys.retain(|key| ![OPERATOR_FINALIZERS, volume_status::STATUS, volume_usage::USAGE].contains(key));
         keys
     }
 }

@@ -2,6 +2,7 @@
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::volume_status;
 use why::{Text, text};
 
 use super::comparison::Comparison;
@@ -32,6 +33,16 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
                 "Only the copy has the quota {}, which holds back {}.",
                 runaway::QUOTA,
                 finding.subject
+            ));
+        }
+    }
+
+    for edit in comparison.edits.iter().filter(|edit| edit.subject.kind == "PersistentVolumeClaim") {
+        if meta::annotation(&edit.new, volume_status::REQUEST).is_some() {
+            outcome.unknowns.push(text!(
+                "{} has the annotation {}, which orders a backup, restore or move each time that it is applied.",
+                edit.subject,
+                volume_status::REQUEST
             ));
         }
     }

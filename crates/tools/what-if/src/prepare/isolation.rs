@@ -58,6 +58,13 @@ pub fn isolate(object: &mut Value) {
     }
 }
 
+/// An order for a volume that waits in the cluster is the cluster's to carry out, and no effect of a change.
+pub fn remove_volume_request(object: &mut Value) {
+    if let Some(Value::Object(annotations)) = object.pointer_mut("/metadata/annotations") {
+        annotations.remove(pod_rules::volume_status::REQUEST);
+    }
+}
+
 fn remember_backend(object: &mut Value, pointer: &str) {
     if let Some(service) = object.pointer(pointer).filter(|service| service.is_object()) {
         let reference = json!({"namespace": service["namespace"], "name": service["name"], "port": service["port"].as_u64().unwrap_or(443)});

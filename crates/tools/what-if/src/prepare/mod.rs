@@ -147,6 +147,7 @@ fn isolate_all(copy: &ClusterCopy, options: &Options) -> Result<Objects> {
     for (key, stored) in copy.objects.0.iter().filter(|(key, _)| !key.starts_with(&node_leases)) {
         let mut object = Objects::decode(stored);
         isolation::isolate(&mut object);
+        isolation::remove_volume_request(&mut object);
         uids.insert(meta::uid(&object).to_owned());
         namespaces.insert(meta::namespace(&object).to_owned());
         let owners = meta::owner_references(&object).iter().map(|owner| owner.str_field("uid").to_owned());

@@ -1,6 +1,7 @@
 //! What the copy can decide by itself.
 
 use pod_rules::local_path::PROVISIONER;
+use pod_rules::volume_status::{REQUEST, STATUS};
 use serde_json::json;
 
 use super::fixture::*;
@@ -30,6 +31,48 @@ fn an_outage_lasts_from_the_loss_through_the_toleration_and_the_pods_own_start()
         &["Not safe: Service default/web would have no ready endpoint for about 3", "10m for web"],
     );
     expect(&copy, lose("b"), &["Safe"]);
+}
+
+#[test]
+fn a_stranded_volume_comes_with_the_command_that_moves_or_restores_it() {
+    let mut copy = cluster(&database(PROVISIONER));
+    edit(&mut copy, "persistentvolumeclaims", |pvc| {
+        let status =
+            json!({"node": "a", "backups": [{"id": "1", "time": "2026-01-01T00:00:00Z", "bytes": 1}]});
+        pvc["metadata"]["annotations"][STATUS] = status.to_string().into();
+    });
+    edit(&mut copy, "nodes", |node| {
+        if node["metadata"]["name"] == "b" {
+            node["status"]["allocatable"]["cpu"] = "50m".into();
+        }
+    });
+
+    expect(
+        &copy,
+        drain("a"),
+        &["Not safe", "which is cordoned", "skiff volume move data-db-0 -n default --to c\n"],
+    );
+    expect(
+        &copy,
+        lose("a"),
+        &["Not safe", "last backed up", "skiff volume restore data-db-0 -n default --to c\n"],
+    );
+}
+
+#[test]
+fn an_order_for_a_volume_is_not_copied_and_a_new_one_is_not_simulated() {
+    let [class, set] = database(PROVISIONER);
+    let [mut pvc, _] = disk("files");
+    let mut copy = cluster(&[class, set, pvc.clone()]);
+    edit(&mut copy, "persistentvolumeclaims", |pvc| {
+        pvc["metadata"]["annotations"][REQUEST] = "waiting".into()
+    });
+
+    pvc["metadata"]["labels"] = json!({"team": "a"});
+    expect(&copy, apply(&[pvc.clone()]), &["Safe"]);
+
+    pvc["metadata"]["annotations"] = json!({REQUEST: "new"});
+    expect(&copy, apply(&[pvc]), &["Cannot tell", "orders a backup, restore or move"]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::discovery::{Resource, WORKLOADS};
+use super::volume::{self, VolumeSummary};
 use crate::{api, containment};
 
 /// With the workloads, the resources whose objects are kept whole. Of others, such as Secrets, only metadata is read.
@@ -245,6 +246,8 @@ pub struct Entry {
     pub referred_kind: String,
     /// What an unfinished pod requests, or a node can allocate.
     pub compute: Compute,
+    /// The state of a PVC's local-path volume.
+    pub volume: Option<Box<VolumeSummary>>,
     compressed_json: Box<[u8]>,
 }
 
@@ -307,6 +310,9 @@ impl Entry {
                 }
             }
             "nodes" => entry.compute = Compute::parse(&object["status"]["allocatable"]),
+            "persistentvolumeclaims" => {
+                entry.volume = volume::status(&object).map(|status| Box::new(VolumeSummary::of(&status)));
+            }
             "events" => {
                 entry.refers_to = shorten(object.str_at("/involvedObject/name"), MAX_CELL_CHARACTERS);
                 entry.referred_kind = shorten(object.str_at("/involvedObject/kind"), MAX_CELL_CHARACTERS);
@@ -352,8 +358,10 @@ impl Entry {
 
     /// Whether each of the lowercase words occurs in the name, namespace, labels or cells.
     pub fn matches(&self, words: &str) -> bool {
+        let node = self.volume.as_ref().map(|volume| &volume.node);
         words.split_whitespace().all(|word| {
-            let mut texts = [&self.name, &self.namespace, &self.labels].into_iter().chain(&self.cells);
+            let mut texts =
+                [&self.name, &self.namespace, &self.labels].into_iter().chain(&self.cells).chain(node);
             texts.any(|text| text.to_lowercase().contains(word))
         })
     }
@@ -370,7 +378,11 @@ impl Entry {
             &self.state.text,
         ];
         let texts = fields.into_iter().chain(&self.cells).chain(&self.owner_uids);
-        size_of::<Entry>() + self.compressed_json.len() + texts.map(|text| text.len() + 32).sum::<usize>()
+        let volume = self.volume.as_ref().map_or(0, |volume| volume.size());
+        size_of::<Entry>()
+            + volume
+            + self.compressed_json.len()
+            + texts.map(|text| text.len() + 32).sum::<usize>()
     }
 }
 

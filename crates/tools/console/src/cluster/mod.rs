@@ -14,6 +14,7 @@ mod responses;
 pub mod sessions;
 pub mod shell;
 pub mod usage;
+pub mod volume;
 pub mod watches;
 
 use std::sync::Arc;

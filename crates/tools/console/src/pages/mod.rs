@@ -15,6 +15,7 @@ mod resources;
 mod search;
 mod sessions;
 mod timeline;
+mod volumes;
 
 use api_machinery::names;
 use maud::{Markup, html};

@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 use small_code::StableSort;
 
-use super::{Page, details, logs, map, nodes, pod, timeline};
+use super::{Page, details, logs, map, nodes, pod, timeline, volumes};
 use crate::actions::{self, Action};
 use crate::cluster::diagnosis;
 use crate::cluster::discovery::{ObjectRef, WORKLOADS};
@@ -132,6 +132,7 @@ fn details(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
                 @if target.resource.id == "nodes" {
                     (nodes::cards(view, view.list("nodes", "").find(&target.name).cloned().as_slice()))
                 }
+                @if target.resource.id == "persistentvolumeclaims" { (contained(&|| volumes::cards(view, object))) }
                 (contained(&|| details::cards(view, target, object)))
                 (contained(&|| text_map("Data", &object["data"])))
                 (contained(&|| text_map("Annotations", &object["metadata"]["annotations"])))
@@ -171,9 +172,13 @@ fn about(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
 }
 
 fn text_map(title: &str, map: &Value) -> Markup {
-    // kubectl's copy of the whole object is left to the YAML.
+    // kubectl's copy of the whole object is left to the YAML, and a volume's status has its own card.
     let entries = map.as_object().into_iter().flatten();
-    let entries: Vec<_> = entries.filter(|(key, _)| !key.ends_with("/last-applied-configuration")).collect();
+    let entries: Vec<_> = entries
+        .filter(|(key, _)| {
+            !key.ends_with("/last-applied-configuration") && *key != pod_rules::volume_status::STATUS
+        })
+        .collect();
     let content = html! {
         dl.texts { @for (key, value) in &entries { (fact(key, &abbreviate(value, MAX_VALUE_CHARACTERS))) } }
     };

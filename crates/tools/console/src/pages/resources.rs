@@ -7,7 +7,7 @@ use maud::{Markup, html};
 use serde_json::json;
 use small_code::StableSort;
 
-use super::{Page, nodes, search};
+use super::{Page, nodes, search, volumes};
 use crate::cluster::discovery::{Catalog, Resource};
 use crate::cluster::entry::{Compute, Entry, Health, State};
 use crate::cluster::watches::Listing;
@@ -58,6 +58,7 @@ enum Source {
     Cell(usize),
     Cpu(UsageOf),
     Memory(UsageOf),
+    Volume(volumes::Field),
 }
 
 type UsageOf = fn(&View<'_>, &Entry) -> Option<Compute>;
@@ -75,7 +76,11 @@ impl Column<'_> {
             Source::Reason => &entry.state.text,
             Source::Namespace => &entry.namespace,
             Source::Cell(index) => entry.cells.get(index).map_or("", String::as_str),
-            Source::Age | Source::LastSeen | Source::Cpu(_) | Source::Memory(_) => "",
+            Source::Volume(volumes::Field::Node) => entry.volume.as_ref().map_or("", |volume| &volume.node),
+            Source::Volume(volumes::Field::Activity) => {
+                entry.volume.as_ref().and_then(|volume| volume.activity).map_or("", |action| action.name())
+            }
+            Source::Age | Source::LastSeen | Source::Cpu(_) | Source::Memory(_) | Source::Volume(_) => "",
         }
     }
 
@@ -89,6 +94,12 @@ impl Column<'_> {
             Source::Memory(usage) => {
                 SortKey::Number(usage(view, entry).map_or(-1, |used| used.memory as i128))
             }
+            Source::Volume(volumes::Field::Used) => SortKey::Number(
+                entry.volume.as_ref().and_then(|volume| volume.used_bytes).map_or(-1, i128::from),
+            ),
+            Source::Volume(volumes::Field::LastBackup) => SortKey::Number(
+                -entry.volume.as_ref().and_then(|volume| volume.last_backup).map_or(0, i128::from),
+            ),
             _ => SortKey::of(self.text(entry)),
         }
     }
@@ -106,6 +117,7 @@ impl Column<'_> {
                 Source::LastSeen => { (view.age(entry.changed)) }
                 Source::Cpu(usage) => { (usage(view, entry).map_or("–".into(), |used| widgets::format_cores(used.cpu))) }
                 Source::Memory(usage) => { (usage(view, entry).map_or("–".into(), |used| widgets::format_bytes(used.memory))) }
+                Source::Volume(field) => { (volumes::cell(view, entry.volume.as_deref(), field)) }
                 _ if self.name == "Status" && *health < Health::Healthy => { (State::new(*health, text)) }
                 // Without the server's "(5m ago)".
                 _ if self.name == "Restarts" => { (text.split(" (").next().unwrap_or(text)) }
@@ -161,6 +173,15 @@ fn columns<'a>(view: &View<'_>, resource: &Resource, listing: &'a Listing) -> Ve
             _ => Source::Cell(index),
         };
         columns.push(Column { name: &column.name, source });
+    }
+
+    // They come before the server's long columns, which fill the window.
+    if listing.entries.iter().any(|entry| entry.volume.is_some()) {
+        let at = columns.iter().position(|column| column.name == "Volume").unwrap_or(columns.len());
+        columns.splice(
+            at..at,
+            volumes::COLUMNS.map(|(name, field)| Column { name, source: Source::Volume(field) }),
+        );
     }
 
     let usage: UsageOf = match resource.id.as_str() {

@@ -243,3 +243,57 @@ async fn a_deletion_says_what_is_lost_with_each_object() {
     let pod = open_dialog(&cluster, json!({"action": "Delete", "resource": "pods", "name": "bare"})).await;
     assert!(pod.contains("will not come back") && pod.contains("emptyDir"), "{pod}");
 }
+
+#[tokio::test]
+async fn a_local_volume_shows_its_state_in_the_list_and_on_its_page() {
+    let hours_ago =
+        |hours| api_machinery::clock::Clock::system().now() - jiff::SignedDuration::from_hours(hours);
+    let status = json!({
+        "node": "node-2", "usedBytes": 3_u64 << 30, "protection": "Scheduled",
+        "backups": [{"id": "0a1b2c3d", "time": hours_ago(30), "bytes": 1}],
+        "backupFailure": {"time": hours_ago(9), "message": "<b id=injected> is unreadable"},
+        "activity": {"request": "1", "action": "Move", "step": "copying the last changes", "holdsPods": true},
+    });
+    let annotations = json!({pod_rules::volume_status::STATUS: status.to_string()});
+    let claim = json!({"metadata": {"namespace": "team", "name": "db", "annotations": annotations}});
+
+    let row = json!({"object": claim});
+    let cluster = start_cluster_with(move |target| {
+        let body = match target.segments()[..] {
+            ["api"] => {
+                let kind = json!({"kind": "PersistentVolumeClaim"});
+                let claims = json!({"resource": "persistentvolumeclaims", "responseKind": kind, "scope": "Namespaced", "verbs": ["list"]});
+                json!({"items": [{"versions": [{"version": "v1", "resources": [claims]}]}]})
+            }
+            [.., "persistentvolumeclaims"] => json!({"metadata": {}, "rows": [row]}),
+            [.., "db"] => claim.clone(),
+            _ => json!({}),
+        };
+        http::Response::new(body.to_string().into_bytes().into())
+    });
+
+    let list = render_with(&cluster, "/resources/persistentvolumeclaims", "node-2").await;
+    for expected in ["3.0 GiB", "30h ago", "Failing", "Moving"] {
+        assert!(list.contains(expected), "{expected}: {list}");
+    }
+
+    let page = render_with(&cluster, "/resources/persistentvolumeclaims/team/db", "node-2").await;
+    for expected in
+        ["3.0 GiB", "0a1b2c3d", "9h ago", "is unreadable", "copying the last changes", "Its pods wait"]
+    {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    assert!(!page.contains("<b id"), "{page}");
+}
+
+/// Renders a page until it has loaded this text.
+async fn render_with(cluster: &Arc<Cluster>, path: &str, text: &str) -> String {
+    let mut changes = cluster.background.subscribe();
+    loop {
+        let html = pages::render(&View::new(cluster, &Location::parse(path))).body.0;
+        if html.contains(text) {
+            return html;
+        }
+        tokio::time::timeout(TIMEOUT, changes.changed()).await.expect(&html).expect("the cluster runs");
+    }
+}

@@ -1,0 +1,106 @@
+//! The state of local-path volumes, in the table of PVCs and on the page of one.
+
+use maud::{Markup, html};
+use pod_rules::volume_status::{Action, Protection};
+use serde_json::Value;
+
+use crate::cluster::entry::{Health, State};
+use crate::cluster::volume::{self, VolumeSummary};
+use crate::view::View;
+use crate::widgets::{self, card, fact};
+
+const MAX_ROWS: usize = 20;
+
+/// A column of the table of PVCs.
+#[derive(Clone, Copy)]
+pub enum Field {
+    Node,
+    Used,
+    LastBackup,
+    Activity,
+}
+
+pub const COLUMNS: [(&str, Field); 4] = [
+    ("Node", Field::Node),
+    ("Used", Field::Used),
+    ("Last backup", Field::LastBackup),
+    ("Activity", Field::Activity),
+];
+
+pub fn cell(view: &View<'_>, volume: Option<&VolumeSummary>, field: Field) -> Markup {
+    let none = html! { span.muted { "–" } };
+    let Some(volume) = volume else { return none };
+
+    match field {
+        Field::Node if volume.node.is_empty() => none,
+        Field::Node => {
+            html! { a href=(view.object_link("nodes", "", &volume.node)) { (widgets::object_name(&volume.node)) } }
+        }
+        Field::Used => volume.used_bytes.map_or(none, |bytes| html! { (format_size(bytes)) }),
+        Field::LastBackup => last_backup(view, volume),
+        Field::Activity => volume.activity.map_or(none, |action| html! { (activity(action)) }),
+    }
+}
+
+fn format_size(bytes: u64) -> String {
+    if bytes < 1 << 20 { format!("{} KiB", bytes >> 10) } else { widgets::format_bytes(bytes as f32) }
+}
+
+fn last_backup(view: &View<'_>, volume: &VolumeSummary) -> Markup {
+    html! {
+        @match (volume.last_backup, volume.protection) {
+            (Some(time), _) => { (widgets::time_ago(view, time)) }
+            (None, Protection::Off) => { span.muted { "Off" } }
+            (None, Protection::Excluded) => { span.muted { "Excluded" } }
+            (None, Protection::Scheduled) => { "None yet" }
+        }
+        @if volume.is_failing { " " (State::new(Health::Broken, "Failing")) }
+    }
+}
+
+fn activity(action: Action) -> State {
+    let text = match action {
+        Action::Backup => "Backing up",
+        Action::Restore => "Restoring",
+        Action::Move => "Moving",
+        Action::Discard => "Discarding copies",
+        Action::Cancel => "Cancelling",
+    };
+    State::new(Health::Changing, text)
+}
+
+/// Nothing for a PVC without a local-path volume. Its users can write the status, so every string of it is quoted.
+pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
+    let Some(status) = volume::status(claim) else { return html! {} };
+    let summary = VolumeSummary::of(&status);
+
+    let facts = html! {
+        dl.facts.wide {
+            @for (name, field) in &COLUMNS[..3] { (fact(name, &cell(view, Some(&summary), *field))) }
+            @if let Some(failure) = &status.backup_failure {
+                (fact("Backup failed", &html! { (widgets::time_ago(view, failure.time.as_second())) ": " (widgets::quotation(&failure.message)) }))
+            }
+            @if let Some(current) = &status.activity {
+                (fact("Activity", &html! {
+                    (activity(current.action)) " " (widgets::quotation(&current.step))
+                    @if current.holds_pods { " Its pods wait until that has ended." }
+                }))
+            }
+            @for kept in status.kept.iter().take(MAX_ROWS) { (fact("Kept copy", &widgets::object_name(kept))) }
+        }
+    };
+
+    let backups = html! {
+        @for backup in status.backups.iter().rev().take(MAX_ROWS) {
+            tr {
+                td { (widgets::object_name(&backup.id)) }
+                td { (widgets::time_ago(view, backup.time.as_second())) }
+                td { (format_size(backup.bytes)) }
+            }
+        }
+    };
+    let backups = html! {
+        (widgets::table("Backups", &["ID", "Taken", "Size"], backups)) (widgets::remainder(status.backups.len(), MAX_ROWS))
+    };
+    html! { (card("Volume", facts)) @if !status.backups.is_empty() { (card("Backups", backups)) } }
+}

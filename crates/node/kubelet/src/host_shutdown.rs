@@ -77,6 +77,8 @@ pub async fn stop_containers(
     data_dir: &Path,
     limits: GraceLimits,
 ) -> Result<usize, cri::Error> {
+    crate::local_path::thaw_paused_pods(data_dir);
+
     let mut pods: BTreeMap<PathBuf, Vec<Container>> = BTreeMap::new();
     for container in client.containers(None).await? {
         if container.state() == ContainerState::ContainerRunning

@@ -12,6 +12,7 @@ use crate::process::Identity;
 
 mod ceilings;
 mod details;
+mod freezer;
 mod groups;
 mod pressure;
 mod scopes;
@@ -19,6 +20,7 @@ mod usage;
 
 pub use ceilings::PidCeiling;
 pub use details::Details;
+pub use freezer::{Freezer, frozen_cgroup_of};
 pub use groups::{Driver, Groups};
 pub use pressure::{Pressure, Stall};
 pub use scopes::{record_scope_limits, start_scope, stop_scope};
@@ -339,7 +341,8 @@ mod tests {
 
     fn mounted(at: &str, kind: &str, options: &[&str]) -> mount::Mount {
         let options = options.iter().map(|option| (*option).to_owned()).collect();
-        mount::Mount { at: at.into(), kind: kind.into(), options, is_shared: false, is_slave: false }
+        let device = String::new();
+        mount::Mount { at: at.into(), device, kind: kind.into(), options, is_shared: false, is_slave: false }
     }
 
     #[test]

@@ -268,8 +268,9 @@ impl PodWorker {
 
     fn start_stopping_sandboxes(&mut self, ids: Vec<String>) {
         let deps = self.deps.clone();
+        let pod = self.granted_pod.clone();
         self.operations.start(Operation::Sandbox, async move {
-            let result = deps.runtime_manager.stop_sandboxes(&ids).await;
+            let result = deps.runtime_manager.stop_sandboxes(&pod, &ids).await;
             Outcome::SandboxesStopped { ids, result }
         });
     }

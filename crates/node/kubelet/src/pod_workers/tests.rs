@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use api_client::Context;
 use api_machinery::clock::Clock;
-use host::cgroup::{Driver, Groups, Hierarchy};
+use host::cgroup::{Driver, Freezer, Groups, Hierarchy};
 use serde_json::{Value, json};
 
 use super::*;
@@ -14,6 +14,7 @@ use crate::eviction::Conditions;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
 use crate::lifecycle::{EVICTED, NodeFacts};
+use crate::local_path::PodPauser;
 use crate::pleg::{PlegOutput, RuntimeHealth};
 use crate::podspec::{ClusterFacts, NodeResources, PodCgroupNames};
 use crate::runtime::fake::{FakeRuntime, Script};
@@ -28,6 +29,7 @@ mod evictions;
 mod isolation;
 mod missing_data;
 mod node_status;
+mod pauses;
 mod pleg;
 mod requests;
 mod restart_all;
@@ -77,6 +79,8 @@ struct Node {
     facts: NodeFacts,
     /// A directory that stands for the cgroup v1 hierarchy of the CPU controller.
     cpu_hierarchy: Option<PathBuf>,
+    /// Freezes the directories below `cgroups` in the data directory.
+    pauser: PodPauser,
     _data: tempfile::TempDir,
 }
 
@@ -100,7 +104,10 @@ impl Node {
         let pressure = watch::Sender::default();
         let shutting_down = watch::Sender::default();
         let begun = tokio::time::Instant::now();
+        let names = PodCgroupNames::new("/k", Driver::Cgroupfs);
+        let freezer = Some(Freezer::unified(&data.path().join("cgroups")));
         Self {
+            pauser: PodPauser::new(context.clone(), runtime.clone(), names, data.path().to_owned(), freezer),
             api,
             runtime,
             context,
@@ -134,6 +141,7 @@ impl Node {
             workers.clone(),
         );
         kubelet.cpus = Arc::new(crate::cpu_manager::tests::load(config).expect("a CPU manager"));
+        kubelet.pauser = self.pauser.clone();
         kubelet.start_cpu_manager();
         let node = NodeInfo {
             cluster: ClusterFacts {

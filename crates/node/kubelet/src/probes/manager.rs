@@ -15,7 +15,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
 use crate::events::EventRecorder;
 use crate::lifecycle::{ProbeKind, ProbeResults, RuntimeContainer, RuntimePod, State, WorkerState};
-use crate::pod::{is_sidecar, spec};
+use crate::local_path::PodPauser;
+use crate::pod::{is_sidecar, spec, uid};
 use crate::pod_evidence::PodEvidence;
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
@@ -49,6 +50,7 @@ pub(crate) struct ProbeManager {
     pub entropy: Entropy,
     pub counts: ProbeCounts,
     pub evidence: PodEvidence,
+    pub pauser: PodPauser,
     /// The origin of the ticks that network probes share.
     pub epoch: tokio::time::Instant,
 }
@@ -118,8 +120,7 @@ impl PodProbers {
         let ip = pod_ips.first().map_or("", String::as_str);
         for (key, desired) in desired_probes {
             if !self.running.contains_key(&key) {
-                let labels = ProbeLabels::new(pod, &desired.container.name, probe_type(key.kind));
-                self.start_prober(key, desired, ip, labels, now);
+                self.start_prober(key, desired, pod, ip, now);
             }
         }
         self.is_first_pass = false;
@@ -129,8 +130,8 @@ impl PodProbers {
         &mut self,
         key: ProberKey,
         desired: DesiredProbe<'_>,
+        pod: &Pod,
         ip: &str,
-        labels: ProbeLabels,
         now: Timestamp,
     ) {
         let DesiredProbe { container, probe, instance } = desired;
@@ -150,7 +151,9 @@ impl PodProbers {
             age: Duration::try_from(now.duration_since(started_at)).unwrap_or(Duration::ZERO),
             jitter: if self.is_first_pass { self.manager.entropy.unit_f64() } else { 0.0 },
             counts: self.manager.counts.clone(),
-            labels,
+            labels: ProbeLabels::new(pod, &container.name, probe_type(key.kind)),
+            pauser: self.manager.pauser.clone(),
+            pod_uid: uid(pod).to_owned(),
         };
 
         let pending = self.pending.clone();
@@ -171,6 +174,7 @@ impl PodProbers {
 
     pub fn forget(&self, uid: &str) {
         self.manager.counts.forget(uid);
+        self.manager.pauser.forget(uid);
     }
 
     /// Applies the probers' results, and records events for failures.

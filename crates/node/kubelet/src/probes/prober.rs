@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Target, run_probe};
 use crate::lifecycle::ProbeKind;
+use crate::local_path::PodPauser;
 use crate::runtime::Runtime;
 
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
@@ -75,9 +76,23 @@ pub(crate) struct Prober {
     pub jitter: f64,
     pub counts: ProbeCounts,
     pub labels: ProbeLabels,
+    pub pauser: PodPauser,
+    pub pod_uid: String,
 }
 
 impl Prober {
+    /// A paused pod is not probed, and a probe that a pause has overtaken is repeated unless it succeeded.
+    async fn probe_between_pauses(&self, runtime: &dyn Runtime) -> Outcome {
+        loop {
+            self.pauser.wait_until_recovered(&self.pod_uid).await;
+            let started_at = Instant::now();
+            let outcome = self.probe_with_retries(runtime).await;
+            if outcome == Outcome::Success || !self.pauser.was_paused_since(&self.pod_uid, started_at) {
+                return outcome;
+            }
+        }
+    }
+
     /// A probe that could not be run is tried again at once, so that a hiccup of the runtime does not cost a whole period.
     async fn probe_with_retries(&self, runtime: &dyn Runtime) -> Outcome {
         let mut attempts = 1;
@@ -115,7 +130,7 @@ impl Prober {
         loop {
             sleep_until(next).await;
             // Boxed, so that a waiting prober does not hold the buffers of HTTP, TLS and gRPC clients.
-            let outcome = Box::pin(self.probe_with_retries(runtime)).await;
+            let outcome = Box::pin(self.probe_between_pauses(runtime)).await;
 
             if matches!(outcome, Outcome::Success | Outcome::Warning(_)) {
                 retries = [].iter();

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use super::{RuntimeManager, hooks};
-use crate::pod::find_container;
+use crate::pod::{find_container, uid};
 use crate::podspec::stop_signal::{self, StopSignal};
 use crate::runtime::Runtime;
 
@@ -30,6 +30,7 @@ impl RuntimeManager {
     /// Runs the preStop hook, sends the stop signal, and kills the container when the grace period is over.
     pub async fn kill_container(&self, pod: &Pod, kill: &KillRequest, pod_ip: &str) -> anyhow::Result<()> {
         let KillRequest { name, id, grace, is_already_stopping, .. } = kill;
+        let _stop = self.pauser.begin_stop(uid(pod)).await;
         let started_at = Instant::now();
         if !is_already_stopping {
             self.begin_termination(pod, kill, pod_ip).await;
@@ -43,6 +44,7 @@ impl RuntimeManager {
 
     /// Records the `Killing` event and runs the preStop hook.
     pub async fn begin_termination(&self, pod: &Pod, kill: &KillRequest, pod_ip: &str) {
+        let _stop = self.pauser.begin_stop(uid(pod)).await;
         self.events.container_event(pod, &kill.name, EventType::Normal, "Killing", &kill.message);
         if kill.skips_hook {
             return;

@@ -29,6 +29,7 @@ use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::lifecycle::RuntimeContainer;
+use crate::local_path::PodPauser;
 use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
@@ -69,6 +70,7 @@ pub(crate) struct RuntimeManager {
     pub devices: Arc<DeviceManager>,
     pub dra: Arc<DraManager>,
     pub user_namespaced: UserNamespaceCounts,
+    pub pauser: PodPauser,
     pub network_gate: Option<Arc<dyn NetworkGate>>,
     /// The resolver configuration that pods inherit.
     pub resolv_conf: PathBuf,
@@ -168,7 +170,8 @@ impl RuntimeManager {
         Ok(())
     }
 
-    pub async fn stop_sandboxes(&self, ids: &[String]) -> anyhow::Result<()> {
+    pub async fn stop_sandboxes(&self, pod: &Pod, ids: &[String]) -> anyhow::Result<()> {
+        let _stop = self.pauser.begin_stop(uid(pod)).await;
         for id in ids {
             self.runtime.stop_sandbox(id).await?;
         }

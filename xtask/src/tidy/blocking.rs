@@ -13,6 +13,8 @@ const EXEMPT: &[&str] = &[
     "support/offload",
     // A process without async tasks.
     "runtime/oci-runtime",
+    // Its calls are made by the child, before that executes its program.
+    "support/host/src/confinement.rs",
     // These read only /proc.
     "support/instrumentation/src/process.rs",
     "support/transport/src/reservation.rs",
@@ -23,6 +25,8 @@ const EXEMPT: &[&str] = &[
     "support/file-tree",
     "support/host/src/disk_usage.rs",
     "support/host/src/fs_group.rs",
+    "support/host/src/project_quota",
+    "support/host/src/project_quota.rs",
     "support/host/src/remove.rs",
 ];
 

@@ -1,5 +1,5 @@
-//! Kernel tests in a virtual machine. The host's kernel may lack IPVS, WireGuard or cgroup v2, so tests that need a kernel also
-//! run on Debian's: in qemu's software emulation (no KVM needed), from an initramfs of the test binaries and the
+//! Kernel tests in a virtual machine. The host's kernel may lack IPVS, WireGuard, quotas or cgroup v2, so tests that need a kernel
+//! also run on Debian's: in qemu's software emulation (no KVM needed), from an initramfs of the test binaries and the
 //! programs that they call. The VM has no network device. Other tests do not run here, since emulation is
 //! ten times slower.
 
@@ -38,8 +38,11 @@ const PROGRAMS: &[&str] = &[
     "iptables-restore",
     "iptables-save",
     "kmod",
+    "mkfs.ext4",
+    "mkfs.xfs",
     "modprobe",
     "nft",
+    "xfs_quota",
 ];
 
 /// Programs that a node needs.
@@ -50,6 +53,7 @@ const NODE_PROGRAMS: &[&str] = &[
     "pgrep",
     "runc",
     "systemctl",
+    "tune2fs",
     "/usr/lib/systemd/systemd",
     "/usr/lib/cni/bridge",
     "/usr/lib/cni/host-local",
@@ -68,6 +72,7 @@ const FINISH: &str = include_str!("finish.sh");
 /// The test of a whole node, and its systemd unit.
 const POD: &str = include_str!("pod.sh");
 const POWER_CUT: &str = include_str!("power-cut.sh");
+const QUOTA: &str = include_str!("quota.sh");
 const ROOTLESS: &str = include_str!("rootless.sh");
 const WIREGUARD: &str = include_str!("wireguard.sh");
 const POD_SERVICE: &str = include_str!("pod.service");
@@ -199,6 +204,7 @@ fn node(root: &Root, repository: &Path) -> Result<()> {
     root.script("power-cut", POWER_CUT)?;
 
     root.script("rootless", ROOTLESS)?;
+    root.file("quota.sh", QUOTA)?;
     root.script("pod", POD)
 }
 

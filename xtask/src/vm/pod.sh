@@ -214,4 +214,11 @@ $kubectl delete pod greedy --wait --timeout=240s
 step 'the group goes with its pod'
 $kubectl delete pod limited --wait --timeout=240s
 until_true 240 "$group is gone" test ! -e $group
+
+# shellcheck disable=SC1091
+. /quota.sh
+case $1 in
+  builtin-cgroupfs) check_enforced_sizes xfs local ;;
+  containerd-cgroupfs) check_enforced_sizes ext4 hostPath ;;
+esac
 step 'done'

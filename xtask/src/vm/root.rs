@@ -14,16 +14,19 @@ use crate::system::text;
 /// The search path for programs.
 const PATH: [&str; 2] = ["/usr/sbin", "/usr/bin"];
 
-/// Directories below `kernel/` with modules for packet filtering, links and overlayfs. Device drivers are left out.
+/// Directories below `kernel/` with modules for packet filtering, links, overlayfs and quotas. Device drivers are left out.
 const MODULES: &[&str] = &[
     "arch",
     "crypto",
+    "drivers/block/loop.ko",
     "drivers/net/dummy.ko",
     "drivers/net/tun.ko",
     "drivers/net/veth.ko",
     "drivers/net/vxlan",
     "drivers/net/wireguard",
     "fs/overlayfs",
+    "fs/quota",
+    "fs/xfs",
     "lib",
     "net",
 ];

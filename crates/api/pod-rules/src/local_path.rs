@@ -9,6 +9,7 @@
 //! decides: see [`awaits_removal_from`].
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::volumes::{PROVISIONED_BY, annotation};
 
@@ -24,6 +25,13 @@ pub const LOCAL_VOLUMES: &str = "local-path.skiff.dev/local-volumes";
 pub const RECORDS_USE: &str = "local-path.skiff.dev/records-use";
 /// The PV annotation with the UID of the PVC for which it was provisioned on such a node. While that PVC shows no use, there was none.
 pub const TRACKED_BY: &str = "local-path.skiff.dev/tracked-by";
+/// The Node annotation by which a kubelet says that it honors [`SIZE_ENFORCED`]. Up to 0.4.0, kubelets do not. The value is the
+/// kubelet's version.
+pub const ENFORCES_SIZES: &str = "local-path.skiff.dev/enforces-sizes";
+/// The StorageClass parameter that asks for enforced sizes: `true` or `false`.
+pub const ENFORCE_SIZE: &str = "enforceSize";
+/// The annotation of a PV that no pod may use without a quota of its capacity.
+pub const SIZE_ENFORCED: &str = "local-path.skiff.dev/size-enforced";
 /// The PV annotation with the node of its directory.
 pub const NODE: &str = "local.path.provisioner/selected-node";
 /// The prefix of Node annotations that request the removal of a volume's directory.
@@ -101,6 +109,33 @@ pub fn supports_local_volumes(node: &Node) -> bool {
 /// Whether the node has the annotation [`RECORDS_USE`] from its current kubelet.
 pub fn records_use(node: &Node) -> bool {
     is_from_current_kubelet(node, RECORDS_USE)
+}
+
+/// Whether the node has the annotation [`ENFORCES_SIZES`] from its current kubelet.
+pub fn enforces_sizes(node: &Node) -> bool {
+    is_from_current_kubelet(node, ENFORCES_SIZES)
+}
+
+/// Whether a class asks for enforced sizes; `None` if its parameter is invalid.
+pub fn wants_enforced_size(class: &StorageClass) -> Option<bool> {
+    let value = class.parameters.as_ref().and_then(|parameters| parameters.get(ENFORCE_SIZE));
+    value.map_or(Some(false), |value| value.parse().ok())
+}
+
+/// Whether the PV has the annotation [`SIZE_ENFORCED`].
+pub fn is_size_enforced(volume: &PersistentVolume) -> bool {
+    annotation(&volume.metadata, SIZE_ENFORCED) == Some("true")
+}
+
+/// Records on a new PV what its class asks of its node, which cannot read classes. An invalid [`ENFORCE_SIZE`] counts as true.
+pub fn inherit_class_settings(class: &StorageClass, volume: &mut PersistentVolume) {
+    if wants_enforced_size(class) != Some(false) {
+        volume
+            .metadata
+            .annotations
+            .get_or_insert_default()
+            .insert(SIZE_ENFORCED.to_owned(), "true".to_owned());
+    }
 }
 
 fn is_from_current_kubelet(node: &Node, key: &str) -> bool {

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use host::containers::seccomp::{FIXED_ATTRIBUTES_ANNOTATION, deny_attribute_changes};
 use host::containers::setup;
 use libcontainer::capabilities;
 use libcontainer::container::{ContainerStatus, State};
@@ -30,6 +31,7 @@ pub struct FinalSteps<'a> {
     start_hooks: Option<&'a Vec<Hook>>,
     state: State,
     may_set_groups: bool,
+    has_fixed_attributes: bool,
 }
 
 struct Command {
@@ -47,6 +49,10 @@ impl<'a> FinalSteps<'a> {
             start_hooks: spec.hooks().as_ref().and_then(|hooks| hooks.start_container().as_ref()),
             state: State { status: ContainerStatus::Created, ..state.clone() },
             may_set_groups: std::fs::read("/proc/self/setgroups")?.starts_with(b"allow"),
+            has_fixed_attributes: spec
+                .annotations()
+                .as_ref()
+                .is_some_and(|all| all.contains_key(FIXED_ATTRIBUTES_ANNOTATION)),
         })
     }
 
@@ -129,6 +135,9 @@ impl<'a> FinalSteps<'a> {
 
     fn drop_privileges(&self, env: Vec<CString>) -> Result<Command> {
         setup::reset_signals()?;
+        if self.has_fixed_attributes {
+            deny_attribute_changes().context("failed to deny changes of file attributes")?;
+        }
 
         // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN. With it, the filter comes last and needs to allow less.
         let has_no_new_privileges = self.process.no_new_privileges() == Some(true);

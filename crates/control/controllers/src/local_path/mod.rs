@@ -7,33 +7,36 @@
 //! It never touches a disk: the kubelet creates and removes the directories, as described in `pod_rules::local_path`.
 
 mod plan;
+mod size_checks;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::sync::Arc;
 
 use api_client::controller::Next;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Index, Informer};
-use api_client::workqueue::WorkQueue;
+use api_client::workqueue::{QueueKey, WorkQueue};
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::local_path::{
-    PROVISIONER, Removal, awaits_removal_from, directory, is_local_path, reclaiming_node, removal_key,
-    removals,
+    PROVISIONER, Removal, awaits_removal_from, directory, enforces_sizes, is_local_path, reclaiming_node,
+    removal_key, removals,
 };
+use pod_rules::size_enforcement;
 use pod_rules::volumes::{self, annotation};
 use serde_json::{Value, json};
 
 use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
-use crate::persistent_volume::Key;
 use crate::wiring::{self, Cache, Workers};
-pub use plan::DEFAULT_VOLUME_TYPE;
 use plan::{ClaimStep, VolumeStep};
+pub use plan::{DEFAULT_VOLUME_TYPE, plan_volume};
 
 const WORKERS: usize = 4;
 
@@ -56,6 +59,36 @@ pub fn default_class() -> StorageClass {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Key {
+    Claim(ObjectKey),
+    Volume(ObjectKey),
+    /// The directories that a node is asked to check.
+    SizeChecks(ObjectKey),
+}
+
+impl QueueKey for Key {
+    fn namespace(&self) -> &str {
+        let (Self::Claim(key) | Self::Volume(key) | Self::SizeChecks(key)) = self;
+        &key.namespace
+    }
+
+    fn name(&self) -> &str {
+        let (Self::Claim(key) | Self::Volume(key) | Self::SizeChecks(key)) = self;
+        &key.name
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Claim(key) => write!(formatter, "claim {key}"),
+            Self::Volume(key) => write!(formatter, "volume {key}"),
+            Self::SizeChecks(key) => write!(formatter, "size checks of node {key}"),
+        }
+    }
+}
+
 struct Provisioner {
     client: kube::Client,
     claims: Informer<PersistentVolumeClaim>,
@@ -64,13 +97,18 @@ struct Provisioner {
     nodes: Informer<Node>,
     /// Nodes by the volumes in their removal annotations.
     nodes_by_removal: Index<Node>,
+    /// Unbound PVCs by their selected node.
+    pending_by_node: Index<PersistentVolumeClaim>,
     events: Recorder,
 }
 
 /// Starts the provisioner.
 pub fn start(context: &Context, informers: &Informers) {
     let queue = WorkQueue::new();
-    register_handlers(&queue, informers);
+    let pending_by_node = informers
+        .persistent_volume_claims
+        .index(|claim| Vec::from_iter(awaited_node(claim).map(str::to_owned)));
+    register_handlers(&queue, informers, pending_by_node.clone());
 
     let provisioner = Arc::new(Provisioner {
         client: context.client.clone(),
@@ -81,6 +119,7 @@ pub fn start(context: &Context, informers: &Informers) {
         nodes_by_removal: informers
             .nodes
             .index(|node| removals(node).map(|(volume, _)| volume.to_owned()).collect()),
+        pending_by_node,
         events: Recorder::new(context, PROVISIONER, None),
     });
 
@@ -95,15 +134,42 @@ pub fn start(context: &Context, informers: &Informers) {
         match key {
             Key::Claim(key) => provisioner.reconcile_claim(&key).await,
             Key::Volume(key) => provisioner.reconcile_volume(&key).await,
+            Key::SizeChecks(key) => provisioner.reconcile_size_checks(&key).await,
         }
     });
 }
 
-fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
+/// The selected node of an unbound PVC.
+fn awaited_node(claim: &PersistentVolumeClaim) -> Option<&str> {
+    if volumes::is_bound(claim) { None } else { annotation(&claim.metadata, volumes::SELECTED_NODE) }
+}
+
+fn register_handlers(
+    queue: &WorkQueue<Key>,
+    informers: &Informers,
+    pending_by_node: Index<PersistentVolumeClaim>,
+) {
     let keys = queue.clone();
     informers.persistent_volume_claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
         if let Some(claim) = change.new {
             keys.add(Key::Claim(ObjectKey::of(&**claim)));
+        }
+        for node in [change.old, change.new].into_iter().flatten().filter_map(|claim| awaited_node(claim)) {
+            keys.add(Key::SizeChecks(ObjectKey::new("", node)));
+        }
+    });
+
+    // Parameters cannot be edited, so a class with a wrong one is created anew while its PVCs wait.
+    let keys = queue.clone();
+    let pending_by_class = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
+        Vec::from_iter(awaited_node(claim).map(|_| volumes::class_of_claim(claim).to_owned()))
+    });
+    informers.storage_classes.on_change(move |change: Change<'_, StorageClass>| {
+        for claim in &pending_by_class.get(change.latest().metadata.name.as_deref().unwrap_or_default()) {
+            keys.add(Key::Claim(ObjectKey::of(&**claim)));
+            if let Some(node) = awaited_node(claim) {
+                keys.add(Key::SizeChecks(ObjectKey::new("", node)));
+            }
         }
     });
 
@@ -122,22 +188,18 @@ fn register_handlers(queue: &WorkQueue<Key>, informers: &Informers) {
     let reclaimed_by_node = informers
         .persistent_volumes
         .index(|volume: &PersistentVolume| reclaiming_node(volume).map(str::to_owned).into_iter().collect());
-    let pending_by_node = informers.persistent_volume_claims.index(|claim: &PersistentVolumeClaim| {
-        match annotation(&claim.metadata, volumes::SELECTED_NODE) {
-            Some(node) if !volumes::is_bound(claim) => vec![node.to_owned()],
-            _ => Vec::new(),
-        }
-    });
     let keys = queue.clone();
     informers.nodes.on_change(move |change: Change<'_, Node>| {
         if let (Some(old), Some(new)) = (change.old, change.new)
             && has_same_directory_and_removals(old, new)
+            && has_same_size_checks(old, new)
         {
             return;
         }
 
         let node = change.latest();
         let name = node.metadata.name.as_deref().unwrap_or_default();
+        keys.add(Key::SizeChecks(ObjectKey::new("", name)));
         for claim in &pending_by_node.get(name) {
             keys.add(Key::Claim(ObjectKey::of(&**claim)));
         }
@@ -156,6 +218,12 @@ fn has_same_directory_and_removals(old: &Node, new: &Node) -> bool {
     directory(old) == directory(new)
         && old_volumes.eq(new_volumes)
         && removals_done(old) == removals_done(new)
+}
+
+fn has_same_size_checks(old: &Node, new: &Node) -> bool {
+    let is_unchanged = |key| annotation(&old.metadata, key) == annotation(&new.metadata, key);
+    enforces_sizes(old) == enforces_sizes(new)
+        && size_enforcement::keys(old).chain(size_enforcement::keys(new)).all(is_unchanged)
 }
 
 fn removals_done(node: &Node) -> usize {
@@ -178,6 +246,11 @@ impl Provisioner {
         let volumes_api: Api<PersistentVolume> = Api::all(self.client.clone());
         let parameters = PostParams::default();
         let report = |kind, reason, note: String| self.events.event(&reference(&*claim), kind, reason, note);
+        let refuse = |why: &str| {
+            let class = volumes::class_of_claim(&claim);
+            let note = format!("failed to provision volume with StorageClass {class:?}: {why}");
+            report(EventType::Warning, "ProvisioningFailed", note);
+        };
 
         match plan::claim_step(&claim, class.as_deref(), volume.as_deref(), node.as_deref()) {
             ClaimStep::Nothing => {}
@@ -201,11 +274,8 @@ impl Provisioner {
                 let note = format!("Successfully provisioned volume {name}");
                 report(EventType::Normal, "ProvisioningSucceeded", note);
             }
-            ClaimStep::Refuse(why) => {
-                let class = volumes::class_of_claim(&claim);
-                let note = format!("failed to provision volume with StorageClass {class:?}: {why}");
-                report(EventType::Warning, "ProvisioningFailed", note);
-            }
+            ClaimStep::Refuse(why) => refuse(why),
+            ClaimStep::RefuseUnenforceable(why) => refuse(&why),
             ClaimStep::ClearSelectedNode(node) => {
                 // The cache may be older than the scheduler's. The node requeues the PVC when it reaches the cache.
                 if Api::<Node>::all(self.client.clone()).get_opt(&node).await?.is_some() {
@@ -258,6 +328,26 @@ impl Provisioner {
         };
 
         match result {
+            Err(error) if !is_not_found(&error) => Err(error),
+            Ok(()) | Err(_) => Ok(Next::Done),
+        }
+    }
+
+    /// Asks a node to check the directories of its pending PVCs whose size is to be enforced, and no others.
+    async fn reconcile_size_checks(&self, key: &ObjectKey) -> kube::Result<Next> {
+        let Some(node) = self.nodes.get(key) else { return Ok(Next::Done) };
+        let mut wanted = BTreeSet::new();
+        for claim in &self.pending_by_node.get(&key.name) {
+            if let Some(class) = self.classes.get(&ObjectKey::new("", volumes::class_of_claim(claim))) {
+                wanted.extend(plan::directory_to_check(&class, &node).map(str::to_owned));
+            }
+        }
+
+        let changes = size_checks::annotation_changes(&node, &wanted);
+        if changes.is_empty() {
+            return Ok(Next::Done);
+        }
+        match self.annotate_node(&key.name, changes.into()).await {
             Err(error) if !is_not_found(&error) => Err(error),
             Ok(()) | Err(_) => Ok(Next::Done),
         }

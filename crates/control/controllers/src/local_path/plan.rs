@@ -6,9 +6,11 @@ use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
-use pod_rules::local_path::{self, NODE, PROVISIONER, Removal, TRACKED_BY, directory_name};
+use pod_rules::local_path::{self, ENFORCE_SIZE, NODE, PROVISIONER, Removal, TRACKED_BY, directory_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
+
+use super::size_checks::{self, Verdict};
 
 /// The finalizer of a PV whose directory still exists.
 pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/finalizer";
@@ -42,7 +44,9 @@ pub(super) enum ClaimStep {
     ClearSelectedNode(String),
     /// The PVC is not supported.
     Refuse(&'static str),
-    /// Update the PV's capacity. The directory itself needs no resize.
+    /// Its node cannot enforce its size, for this reason.
+    RefuseUnenforceable(String),
+    /// Update the PV's capacity.
     ExpandVolume(Box<PersistentVolume>),
     /// Update the PVC's status with the new capacity.
     RecordExpansion(Box<PersistentVolumeClaim>),
@@ -81,21 +85,9 @@ pub(super) fn claim_step(
         return ClaimStep::Nothing;
     }
 
-    if let Some(message) = claim.spec.as_ref().and_then(unsupported_feature) {
-        return ClaimStep::Refuse(message);
-    }
-
-    let node_path = class.parameters.as_ref().and_then(|parameters| parameters.get(NODE_PATH));
-    let node_path = node_path.filter(|path| !path.is_empty()).map(|path| path.trim_end_matches('/'));
-    if node_path.is_some_and(|path| !is_valid_node_path(path)) {
-        return ClaimStep::Refuse(
-            "the parameter nodePath must be an absolute path of up to 1024 bytes, other than / and without ..",
-        );
-    }
-    let Some(requested_type) = requested_type(claim, class) else {
-        return ClaimStep::Refuse(
-            "the annotations volumeType and defaultVolumeType must be local or hostPath",
-        );
+    let requested_type = match validate(claim, class) {
+        Ok(requested_type) => requested_type,
+        Err(message) => return ClaimStep::Refuse(message),
     };
 
     let Some(selected) = annotation(&claim.metadata, volumes::SELECTED_NODE) else {
@@ -104,12 +96,76 @@ pub(super) fn claim_step(
     let Some(node) = node else { return ClaimStep::ClearSelectedNode(selected.to_owned()) };
     // A new node publishes its base directory a little later, which requeues the PVC.
     let Some(directory) = local_path::directory(node) else { return ClaimStep::Nothing };
+    let directory = node_path(class).unwrap_or(directory);
+
+    if local_path::wants_enforced_size(class) == Some(true) {
+        match size_checks::verdict(node, directory) {
+            Verdict::Possible => {}
+            Verdict::Impossible(reason) => return ClaimStep::RefuseUnenforceable(reason),
+            Verdict::Unknown => return ClaimStep::Nothing,
+        }
+    }
 
     // An older kubelet would wait forever for the directory of a local volume.
     let volume_type =
         if local_path::supports_local_volumes(node) { requested_type } else { VolumeType::HostPath };
-    let volume = new_volume(claim, class, node, node_path.unwrap_or(directory), volume_type);
+    let mut volume = new_volume(claim, class, node, directory, volume_type);
+    local_path::inherit_class_settings(class, &mut volume);
     ClaimStep::Provision(Box::new(volume))
+}
+
+fn node_path(class: &StorageClass) -> Option<&str> {
+    let path = class.parameters.as_ref()?.get(NODE_PATH)?;
+    (!path.is_empty()).then(|| path.trim_end_matches('/'))
+}
+
+/// The directory that a node must check for a pending PVC of this class, if any.
+pub(super) fn directory_to_check<'a>(class: &'a StorageClass, node: &'a Node) -> Option<&'a str> {
+    let is_enforced =
+        class.provisioner == PROVISIONER && local_path::wants_enforced_size(class) == Some(true);
+    if !is_enforced || !local_path::enforces_sizes(node) {
+        return None;
+    }
+
+    match node_path(class) {
+        Some(path) => is_valid_node_path(path).then_some(path),
+        None => local_path::directory(node),
+    }
+}
+
+/// The PV that a PVC would get on this node, for a restore or a move. The node itself refuses a size that it cannot enforce.
+pub fn plan_volume(
+    claim: &PersistentVolumeClaim,
+    class: &StorageClass,
+    node: &Node,
+) -> Result<PersistentVolume, &'static str> {
+    if class.provisioner != PROVISIONER {
+        return Err("the StorageClass has another provisioner than rancher.io/local-path");
+    }
+    let volume_type = validate(claim, class)?;
+    let own_directory =
+        local_path::directory(node).ok_or("the node has no directory for local-path volumes")?;
+
+    let mut volume = new_volume(claim, class, node, node_path(class).unwrap_or(own_directory), volume_type);
+    local_path::inherit_class_settings(class, &mut volume);
+    Ok(volume)
+}
+
+/// Returns the type of PV that is asked for, or why the PVC or its class is refused.
+fn validate(claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<VolumeType, &'static str> {
+    if let Some(message) = claim.spec.as_ref().and_then(unsupported_feature) {
+        return Err(message);
+    }
+    if local_path::wants_enforced_size(class).is_none() {
+        return Err("the parameter enforceSize must be \"true\" or \"false\"");
+    }
+    if node_path(class).is_some_and(|path| !is_valid_node_path(path)) {
+        return Err(
+            "the parameter nodePath must be an absolute path of up to 1024 bytes, other than / and without ..",
+        );
+    }
+    requested_type(claim, class)
+        .ok_or("the annotations volumeType and defaultVolumeType must be local or hostPath")
 }
 
 /// Why a directory cannot be the volume that a PVC requests, if so.
@@ -165,15 +221,16 @@ fn is_valid_node_path(path: &str) -> bool {
 /// The warning for a StorageClass with parameters that have no effect.
 pub(super) fn ignored_parameters(class: &StorageClass) -> Option<String> {
     let names = class.parameters.iter().flat_map(|parameters| parameters.keys());
-    let ignored: Vec<&String> = names.filter(|name| *name != NODE_PATH).collect();
+    let ignored: Vec<&String> =
+        names.filter(|name| ![NODE_PATH, ENFORCE_SIZE].contains(&name.as_str())).collect();
     if ignored.is_empty() {
         return None;
     }
 
     let class = class.metadata.name.as_deref().unwrap_or_default();
     Some(format!(
-        "only {NODE_PATH} is supported, and directories are always named VOLUME_NAMESPACE_PVC; these parameters of \
-         StorageClass {class:?} have no effect: {ignored:?}"
+        "only {NODE_PATH} and {ENFORCE_SIZE} are supported, and directories are always named VOLUME_NAMESPACE_PVC; these \
+         parameters of StorageClass {class:?} have no effect: {ignored:?}"
     ))
 }
 
@@ -241,6 +298,11 @@ fn expansion_step(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> C
         let spec = larger.spec.get_or_insert_default();
         spec.capacity.get_or_insert_default().insert("storage".to_owned(), requested.clone());
         return ClaimStep::ExpandVolume(Box::new(larger));
+    }
+
+    // The kubelet records the new capacity once it has raised the quota.
+    if local_path::is_size_enforced(volume) {
+        return ClaimStep::Nothing;
     }
 
     let reported = claim.status.as_ref().and_then(|status| status.capacity.as_ref()?.get("storage"));

@@ -1,6 +1,8 @@
 //! Tests of the local-path provisioner.
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use pod_rules::local_path::is_size_enforced;
+use pod_rules::size_enforcement::{DirectoryCheck, Enforcement, key as check_key};
 use serde_json::{Value, json};
 
 use super::plan::{self, ClaimStep, VolumeStep};
@@ -222,4 +224,80 @@ fn a_volume_is_tracked_only_on_a_node_whose_kubelet_records_its_use() {
 
     assert_eq!(tracked_by("v2"), "7");
     assert!(tracked_by("v3").is_null(), "the node has gone back to v2");
+}
+
+/// A node that announces enforced sizes for this kubelet version, with this result for `/d`.
+fn enforcing_node(version: &str, result: Option<Enforcement>) -> Node {
+    let mut check = DirectoryCheck::request("/d");
+    check.result = result;
+    node(json!({
+        "local-path.skiff.dev/folder": "/d", "local-path.skiff.dev/enforces-sizes": version, check_key("/d"): check.encode(),
+    }))
+}
+
+#[test]
+fn a_size_is_enforced_only_where_the_current_kubelet_has_confirmed_it() {
+    let outcome = |parameters: Value, node: Node| {
+        let mut class = super::default_class();
+        class.parameters = Some(parsed(parameters));
+        assert_eq!(plan::ignored_parameters(&class), None);
+        match plan::claim_step(&claim(&json!({}), &json!({})), Some(&class), None, Some(&node)) {
+            ClaimStep::Provision(volume) => format!("enforced: {}", is_size_enforced(&volume)),
+            ClaimStep::Refuse(why) => why.to_owned(),
+            ClaimStep::RefuseUnenforceable(why) => why,
+            other => format!("{other:?}"),
+        }
+    };
+    let enforced = || json!({"enforceSize": "true"});
+    let able = || enforcing_node("v2", Some(Enforcement::Possible));
+    let unable = || enforcing_node("v2", Some(Enforcement::impossible("it is tmpfs")));
+
+    assert_eq!(outcome(enforced(), able()), "enforced: true");
+    assert_eq!(outcome(enforced(), unable()), "node n1 cannot enforce sizes in /d: it is tmpfs");
+    assert_eq!(outcome(enforced(), enforcing_node("v2", None)), "Nothing");
+    assert_eq!(outcome(json!({"enforceSize": "true", "nodePath": "/other"}), able()), "Nothing");
+
+    let downgraded = outcome(enforced(), enforcing_node("v3", Some(Enforcement::Possible)));
+    assert!(downgraded.starts_with("node n1 runs a kubelet that cannot enforce sizes"), "{downgraded}");
+
+    assert_eq!(outcome(json!({}), unable()), "enforced: false");
+    assert_eq!(outcome(json!({"enforceSize": "false"}), unable()), "enforced: false");
+    for invalid in ["yes", "True", ""] {
+        assert!(
+            outcome(json!({"enforceSize": invalid}), able()).starts_with("the parameter enforceSize must be")
+        );
+    }
+}
+
+#[test]
+fn a_node_keeps_only_the_checks_that_pvcs_wait_for() {
+    let node = enforcing_node("v2", Some(Enforcement::Possible));
+    let changes = |wanted: &[&str]| {
+        Value::from(super::size_checks::annotation_changes(
+            &node,
+            &wanted.iter().map(|path| (*path).to_owned()).collect(),
+        ))
+    };
+
+    assert_eq!(changes(&["/d"]), json!({}));
+    assert_eq!(
+        changes(&["/e"]),
+        json!({check_key("/d"): null, check_key("/e"): r#"{"version":1,"directory":"/e"}"#})
+    );
+}
+
+#[test]
+fn the_kubelet_records_the_expansion_of_an_enforced_size() {
+    let spec = json!({"volumeName": "v", "resources": {"requests": {"storage": "2Gi"}}});
+    let mut claim = claim(&spec, &json!({"pv.kubernetes.io/bind-completed": "yes"}));
+    claim.status = Some(parsed(json!({"phase": "Bound", "capacity": {"storage": "1Gi"}})));
+    let step = |capacity: &str| {
+        let annotations = json!({"pv.kubernetes.io/provisioned-by": "rancher.io/local-path", "local-path.skiff.dev/size-enforced": "true"});
+        let volume = json!({"metadata": {"name": "v", "annotations": annotations}, "spec": {"capacity": {"storage": capacity},
+                            "claimRef": {"namespace": "default", "name": "data", "uid": "7"}}});
+        plan::claim_step(&claim, None, Some(&parsed(volume)), None)
+    };
+
+    assert!(matches!(step("1Gi"), ClaimStep::ExpandVolume(_)));
+    assert_eq!(step("2Gi"), ClaimStep::Nothing);
 }

@@ -140,6 +140,7 @@ pub(super) fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<(
         let name = link.file_name().unwrap_or_default().to_string_lossy();
         if local_path::is_directory_of(&name, volume) {
             let directory = offload::fs::read_link(&link)?;
+            super::quota::release(&directory)?;
             host::remove::remove_tree(&directory)?;
             offload::fs::remove_file(&link)?;
             tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
@@ -159,6 +160,7 @@ pub(super) fn remove_volume_directory(directory: &Path, volume: &str) -> io::Res
         let entry = entry?;
         let name = entry.file_name();
         if name.to_str().is_some_and(|name| local_path::is_directory_of(name, volume)) {
+            super::quota::release(&entry.path())?;
             host::remove::remove_tree(&entry.path())?;
             tracing::info!(directory = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
         }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use api_client::events::EventType;
 use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
+use host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
@@ -114,6 +115,10 @@ impl RuntimeManager {
             .map_err(config_error)?;
         run_options.add_to(&mut config);
         record_round(&mut config, start.round);
+        // For all of the pod's containers, since one can pass an open file to another.
+        if self.volumes.has_size_limits(pod).map_err(|error| config_error(ConfigError::caused_by(error)))? {
+            config.annotations.insert(FIXED_ATTRIBUTES_ANNOTATION.to_owned(), "true".to_owned());
+        }
 
         let resources = config.linux.get_or_insert_default().resources.get_or_insert_default();
         self.cpus.pin(crate::pod::uid(pod), &container.name, resources);
@@ -147,6 +152,7 @@ impl RuntimeManager {
         request: CreateContainerRequest,
         log: &Path,
     ) -> Result<(), Waiting> {
+        let _start = self.pauser.begin_start(crate::pod::uid(pod)).await;
         let Some(created) = start.guard.protect(self.runtime.create_container(request)).await else {
             return Ok(());
         };

@@ -32,6 +32,9 @@ pub(super) struct ClaimRecord {
     pub local_path: Option<PathBuf>,
     /// The group that the PersistentVolume's annotation adds to the pod's containers.
     pub gid: Option<i64>,
+    /// No container may get the volume without its quota.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_size_enforced: bool,
 }
 
 impl ClaimRecord {
@@ -42,6 +45,7 @@ impl ClaimRecord {
             persistent_volume: volume.metadata.name.clone().unwrap_or_default(),
             local_path: local.map(|local| PathBuf::from(&local.path)),
             gid: annotation(&volume.metadata, GID_ANNOTATION).and_then(|gid| gid.parse().ok()),
+            is_size_enforced: pod_rules::local_path::is_size_enforced(volume),
         }
     }
 
@@ -97,6 +101,27 @@ fn record_file(pod_dir: &Path, volume: &str) -> PathBuf {
 
 fn is_record(entry: &Path) -> bool {
     entry.extension().is_some_and(|extension| extension == "json")
+}
+
+/// The UIDs of the pods that have finished setting up this PersistentVolume, or another with this path.
+pub(crate) fn pods_with_volume(
+    paths: &Paths,
+    persistent_volume: &str,
+    path: &Path,
+) -> io::Result<Vec<String>> {
+    let mut uids = Vec::new();
+    for pod_dir in files::list(&paths.pods_dir())?.iter().filter(|pod_dir| pod_dir.is_directory()) {
+        for link in files::list(&pod_dir.join(CLAIMS_DIR))?.iter().filter(|entry| entry.is_link()) {
+            let record = ClaimRecord::read_file(&link.with_extension("json"))?;
+            if record.is_some_and(|record| record.persistent_volume == persistent_volume)
+                || offload::fs::read_link(link).is_ok_and(|target| target == path)
+            {
+                uids.push(pod_dir.file_name().unwrap_or_default().to_string_lossy().into_owned());
+                break;
+            }
+        }
+    }
+    Ok(uids)
 }
 
 impl VolumeManager {

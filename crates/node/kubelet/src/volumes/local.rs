@@ -154,9 +154,10 @@ impl VolumeManager {
         Ok(())
     }
 
+    /// Whether the kubelet expands the volume: it is `local`, or its size is enforced.
     pub(super) fn is_local_volume(&self, pod: &Pod, volume: &Volume) -> bool {
         match ClaimRecord::read(&self.paths.pod_dir(uid(pod)), &volume.name) {
-            Ok(record) => record.is_some_and(|record| record.local_path.is_some()),
+            Ok(record) => record.is_some_and(|record| record.local_path.is_some() || record.is_size_enforced),
             Err(error) => {
                 tracing::warn!(%error, pod = full_name(pod), volume = volume.name, "failed to read a volume's record");
                 false
@@ -179,19 +180,29 @@ impl VolumeManager {
     async fn expand_if_requested(&self, pod: &Pod, volume: &Volume, target: &Path) -> anyhow::Result<()> {
         let Some(claim_name) = pvc::claim_name(pod, volume) else { return Ok(()) };
         let claim = self.read_claim(pod, &claim_name).await?;
-        if !csi::may_need_expansion(&claim) {
+        let has_lost_limit = self.has_lost_size_limit(pod, volume, target)?;
+        if !has_lost_limit && !csi::may_need_expansion(&claim) {
             return Ok(());
         }
 
         let persistent = self.bound_volume(&claim).await?;
+        if has_lost_limit && let Err(error) = self.enforce_size(&persistent, target).await {
+            let note =
+                format!("The running containers can write beyond the size of PVC {claim_name}: {error}");
+            self.events.pod_event(pod, EventType::Warning, "VolumeSizeNotEnforced", note);
+        }
         self.expand_local_volume(pod, &BoundVolume { volume, claim, persistent }, target).await;
         Ok(())
     }
 
-    /// Completes an expansion, after an administrator has grown the storage and raised the PersistentVolume's capacity.
-    async fn expand_local_volume(&self, pod: &Pod, bound: &BoundVolume<'_>, target: &Path) {
+    /// Completes an expansion, after an administrator has grown the storage and raised the PersistentVolume's capacity, or
+    /// the provisioner has raised that of a volume whose size is enforced.
+    pub(super) async fn expand_local_volume(&self, pod: &Pod, bound: &BoundVolume<'_>, target: &Path) {
         let Some(size) = csi::pending_size(&bound.claim, &bound.persistent) else { return };
-        let grown = grow_file_system(bound, target).await;
+        let grown = match self.enforce_size(&bound.persistent, target).await {
+            Ok(()) => grow_file_system(bound, target).await,
+            Err(error) => Err(error),
+        };
         self.csi.conclude_expansion(pod, &bound.claim, grown.map(|()| size)).await;
     }
 }

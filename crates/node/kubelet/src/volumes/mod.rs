@@ -13,6 +13,7 @@ mod mounts;
 mod nested_mounts;
 mod nfs;
 mod pvc;
+mod size_limits;
 mod states;
 mod trust_bundles;
 mod upstream_names;
@@ -48,7 +49,7 @@ use crate::runtime::Runtime;
 use crate::standard_paths::cni::CniDirectories;
 use crate::volume_ownership;
 
-pub(crate) use claim_records::move_claim_records;
+pub(crate) use claim_records::{move_claim_records, pods_with_volume};
 pub(crate) use env_files::env_files;
 pub(crate) use images::RuntimeImageMounts;
 pub(crate) use mounts::{MountParts, termination_file};

@@ -187,7 +187,18 @@ impl VolumeManager {
         path: &Path,
     ) -> Result<PathBuf, VolumeError> {
         let found = self.check_data(pod, bound, path).await?;
+        let is_size_enforced = pod_rules::local_path::is_size_enforced(&bound.persistent);
+        if is_size_enforced {
+            let failed = |error| VolumeError::set_up(bound.name(), error);
+            self.create_provisioned_directory(&bound.persistent, path).map_err(failed)?;
+            self.enforce_size(&bound.persistent, path).await.map_err(failed)?;
+        }
+
         let target = self.set_up_claim(pod, bound).await?;
+        // The set-up of a `local` volume includes this.
+        if is_size_enforced && bound.host_path_type().is_some() {
+            self.expand_local_volume(pod, bound, &target).await;
+        }
 
         let recorded = self.record_use(pod, bound, path, found).await;
         recorded.map_err(|error| VolumeError::set_up(bound.name(), error))?;
@@ -291,13 +302,13 @@ impl VolumeManager {
         }
     }
 
-    /// Sets a volume up again if its path or its disk has gone since. The runtime would create the directory, and the container
-    /// would start without its data.
+    /// Sets a volume up again if its path, its disk or its quota has gone since. The runtime would create the directory, and the
+    /// container would start without its data.
     pub(super) async fn recheck_claim(&self, pod: &Pod, volume: &Volume) -> Result<(), ConfigError> {
         if let Some((link, target)) = read_link(&self.paths.pod_dir(uid(pod)), volume) {
-            if is_own_mount(&self.paths, &target)
-                || self.is_path_intact(pod, volume, &target).map_err(ConfigError::caused_by)?
-            {
+            let is_intact = is_own_mount(&self.paths, &target)
+                || self.is_path_intact(pod, volume, &target).map_err(ConfigError::caused_by)?;
+            if is_intact && !self.has_lost_size_limit(pod, volume, &target).map_err(ConfigError::caused_by)? {
                 return Ok(());
             }
             crate::files::remove_file(&link).map_err(ConfigError::caused_by)?;

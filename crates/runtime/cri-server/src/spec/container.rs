@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerConfig, LinuxContainerSecurityContext, NamespaceMode};
+use host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
 use image_store::manifest::ContainerDefaults;
 use oci_runtime::namespaces::path_of_process;
 use oci_spec::runtime::{LinuxNamespaceType, Process, Spec};
@@ -40,6 +41,12 @@ pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
             .set_masked_paths(Some(context.masked_paths.clone()))
             .set_readonly_paths(Some(context.readonly_paths.clone()));
         linux.set_seccomp(seccomp::of_container(&context, &capabilities)?);
+    }
+
+    if !context.privileged
+        && let Some((key, value)) = config.annotations.get_key_value(FIXED_ATTRIBUTES_ANNOTATION)
+    {
+        spec.annotations_mut().get_or_insert_default().insert(key.clone(), value.clone());
     }
 
     let process = process_mut(&mut spec);

@@ -21,6 +21,34 @@ fn the_default_seccomp_profile_filters_as_in_runc() {
 }
 
 #[test]
+fn a_container_with_a_limited_volume_cannot_change_file_attributes() {
+    isolated(async {
+        let node = Node::builtin().await;
+        // EBADF is 9, and EOPNOTSUPP 95.
+        for (is_fixed, profile, error) in
+            [(false, None, 9), (true, None, 95), (true, Some(SecurityProfile::default()), 95)]
+        {
+            let mut pod = Pod::running("syscalls >/first; touch /done; sleep 600");
+            pod.context.seccomp = profile;
+            if is_fixed {
+                let key = host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
+                pod.container.annotations.insert(key.to_owned(), "true".to_owned());
+            }
+
+            let container = node.start_pod(&pod).await.unwrap().container;
+            let expected = format!(
+                "syscall ioctl-fssetxattr {error}\nsyscall ioctl-setflags {error}\nsyscall ioctl-setflags-wide {error}\n\
+                 syscall ioctl-getflags 9\n"
+            );
+            for command in ["until [ -e /done ]; do sleep 0.1; done; cat /first", "syscalls"] {
+                let results = node.exec(&container, command).await;
+                assert!(results.contains(&expected), "{command}: {results}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_container_reaches_neither_the_binary_nor_its_descriptors() {
     isolated(async {
         let node = Node::builtin().await;

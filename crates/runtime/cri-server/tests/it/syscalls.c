@@ -24,6 +24,10 @@ int main(void) {
     show("socket-ping", socket(AF_INET, SOCK_DGRAM, 1));
     show("socket-vsock", socket(AF_VSOCK, -1, 0));
     show("personality", syscall(SYS_personality, 0x0040000));
+    show("ioctl-fssetxattr", syscall(SYS_ioctl, -1, 0x401c5820L, 0));
+    show("ioctl-setflags", syscall(SYS_ioctl, -1, 0x40086602L, 0));
+    show("ioctl-setflags-wide", syscall(SYS_ioctl, -1, 0x140086602L, 0));
+    show("ioctl-getflags", syscall(SYS_ioctl, -1, 0x80086601L, 0));
     show("future", syscall(1000));
     return 0;
 }

@@ -79,6 +79,62 @@ spec:
   volumes: [{name: v, persistentVolumeClaim: {claimName: disk}}]
 "#;
 
+/// `cargo xtask vm` tests the file systems that can.
+#[test]
+fn a_size_that_cannot_be_enforced_refuses_the_pvc_and_a_volume_without_its_limit_reaches_no_pod() {
+    let cluster = Cluster::machine("enforced-size", Form::Server);
+    cluster.begin();
+    let disk = cluster.state().join("disk").display().to_string();
+    cluster.inside(&format!("mkdir {disk} && mount -t tmpfs tmpfs {disk}"));
+    let wait_for_event = |reason: &str, expected: &str| {
+        let events = format!("get events --field-selector reason={reason}");
+        until(60, expected, || cluster.kubectl(&events).contains(expected));
+    };
+    let create_class = |enforce_size: &str| {
+        cluster.kubectl("delete storageclass enforced --ignore-not-found");
+        cluster.apply(&format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: enforced}}, provisioner: rancher.io/local-path,
+               volumeBindingMode: WaitForFirstConsumer, parameters: {{enforceSize: '{enforce_size}', nodePath: {disk}/volumes}}}}"
+        ));
+    };
+    let create_pod = |name: &str| {
+        cluster.apply(&format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{terminationGracePeriodSeconds: 0,
+               containers: [{{name: c, image: 'skiff.local/busybox:1.35', command: [sleep, '1000'],
+                 volumeMounts: [{{name: v, mountPath: /v}}]}}],
+               volumes: [{{name: v, persistentVolumeClaim: {{claimName: data}}}}]}}}}"
+        ));
+    };
+
+    create_class("yes");
+    cluster.apply(
+        "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
+          spec: {storageClassName: enforced, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}",
+    );
+    create_pod("first");
+    wait_for_event("ProvisioningFailed", r#"the parameter enforceSize must be "true" or "false""#);
+
+    create_class("true");
+    let reason =
+        format!("its file system, tmpfs at {disk}, has no project quotas; use a directory on XFS or ext4");
+    wait_for_event(
+        "ProvisioningFailed",
+        &format!("node skiff-node cannot enforce sizes in {disk}/volumes: {reason}"),
+    );
+    assert_eq!(cluster.kubectl("get pv -o name"), "");
+
+    create_class("false");
+    cluster.api().wait_until_ready::<Pod>("first");
+    cluster.wait_for(60, "node/skiff-node", ".metadata.annotations", |all| !all.contains("size-check."));
+
+    // As if its disk had had quotas when it was provisioned.
+    cluster.api().delete::<Pod>("first");
+    cluster.kubectl("annotate pv --all local-path.skiff.dev/size-enforced=true");
+    create_pod("second");
+    wait_for_event("FailedMount", &reason);
+    assert_eq!(cluster.kubectl("get pod second -o jsonpath={.status.phase}"), "Pending");
+}
+
 #[test]
 fn fs_group_keeps_the_modes_that_an_earlier_pod_set_unless_the_policy_is_always() {
     let cluster = Cluster::machine("fs-group", Form::Server);

@@ -64,11 +64,17 @@ fn check_nfs_helper() -> Finding {
 pub fn check_program(name: &str, package: &str, required: bool, consequence: &str) -> Finding {
     match find_program(name) {
         Some(path) => Finding::passed(path.display().to_string()),
-        None => Finding::problem(
-            required,
-            format!("{name} is not in PATH, so {consequence}"),
-            format!("Install it: {}", install_command(package)),
-        ),
+        None => {
+            let (problem, verb) = match host::access::NotExecutable::find(name) {
+                Some(file) => (file.to_string(), "Correct that, or reinstall"),
+                None => (format!("{name} is not in PATH"), "Install"),
+            };
+            Finding::problem(
+                required,
+                format!("{problem}, so {consequence}"),
+                format!("{verb} it: {}", install_command(package)),
+            )
+        }
     }
 }
 

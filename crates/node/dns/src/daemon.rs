@@ -26,6 +26,7 @@ use crate::server::DNS_PORT;
 use crate::updates::Desired;
 
 pub(crate) const COMMAND: &str = "dns-daemon";
+pub(crate) const SOCKET: &str = "daemon.sock";
 const MAX_UPDATE_BYTES: u32 = 256 << 20;
 const BINARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -56,7 +57,7 @@ pub(crate) fn directory_in(data_dir: &Path) -> PathBuf {
 
 /// Through a descriptor, because the path of a socket is limited to 107 bytes.
 pub(crate) fn socket_in(directory: &File) -> PathBuf {
-    host::files::descriptor_path(directory).join("daemon.sock")
+    host::files::descriptor_path(directory).join(SOCKET)
 }
 
 /// Runs until shutdown.

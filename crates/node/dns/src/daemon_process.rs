@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::daemon::{COMMAND, directory_in, is_daemon, socket_in};
+use crate::daemon::{COMMAND, SOCKET, directory_in, is_daemon, socket_in};
 use crate::responder::ResponderConfig;
 use crate::updates::Desired;
 
@@ -116,6 +116,12 @@ impl Supervised for DaemonProcess<'_> {
 
     async fn probe(&self, daemon: Identity) -> Result<()> {
         self.update(daemon).await
+    }
+
+    /// It still serves, but has no log any more, and no later agent could reach it.
+    fn lost_file(&self) -> Option<PathBuf> {
+        let socket = directory_in(&self.config.data_dir).join(SOCKET);
+        matches!(offload::fs::exists(&socket), Ok(false)).then_some(socket)
     }
 
     async fn accompany(&self, daemon: Identity) -> Infallible {

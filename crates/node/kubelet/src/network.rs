@@ -146,6 +146,14 @@ fn appended_plugins(config: &Value) -> impl Iterator<Item = &Value> {
     appended.into_iter()
 }
 
+/// Whether a directory is missing or configures no network. An add-on may have replaced Skiff's file with its own on purpose.
+pub(crate) fn has_no_config(directory: &Path) -> bool {
+    let is_config = |file: &PathBuf| {
+        file.extension().is_some_and(|end| end == "conf" || end == "conflist" || end == "json")
+    };
+    files::list(directory).is_ok_and(|files| !files.iter().any(is_config))
+}
+
 /// Whether an add-on has put its own configuration beside Skiff's, or appended plugins to it.
 pub fn is_extended(directory: &Path) -> bool {
     files::list(directory).is_ok_and(|files| files.len() > 1)

@@ -1,6 +1,7 @@
 //! What this process may use: programs in `PATH`, and directories that it can write to.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use offload::PathExt;
@@ -26,15 +27,42 @@ pub fn is_executable(path: &Path) -> bool {
 /// The file that runs for `program`: a name with a slash is a path, and any other is searched in `PATH`.
 #[must_use]
 pub fn find_program(program: impl AsRef<Path>) -> Option<PathBuf> {
-    let program = program.as_ref();
+    search(program.as_ref(), is_executable)
+}
+
+/// A file that is where a program should be, and cannot be executed.
+#[derive(Debug, thiserror::Error)]
+#[error("{} cannot be executed: permission denied ({})", path.display(), self.cause())]
+pub struct NotExecutable {
+    path: PathBuf,
+    mode: u32,
+}
+
+impl NotExecutable {
+    /// The file of a program that [`find_program`] does not find; `None` if it is not installed.
+    #[must_use]
+    pub fn find(program: impl AsRef<Path>) -> Option<Self> {
+        let path = search(program.as_ref(), |path| path.is_regular_file())?;
+        Some(Self { mode: path.stat().ok()?.mode() & 0o7777, path })
+    }
+
+    fn cause(&self) -> String {
+        let remedy = if self.mode & 0o111 == 0 {
+            "run chmod +x on it"
+        } else {
+            "check its owner, and for a noexec mount"
+        };
+        format!("its mode is {:04o}; {remedy}", self.mode)
+    }
+}
+
+fn search(program: &Path, is_wanted: fn(&Path) -> bool) -> Option<PathBuf> {
     if program.components().count() > 1 {
-        return is_executable(program).then(|| program.to_owned());
+        return is_wanted(program).then(|| program.to_owned());
     }
 
     let directories = std::env::var_os("PATH").unwrap_or_else(|| DEFAULT_PATH.into());
-    std::env::split_paths(&directories)
-        .map(|directory| directory.join(program))
-        .find(|path| is_executable(path))
+    std::env::split_paths(&directories).map(|directory| directory.join(program)).find(|path| is_wanted(path))
 }
 
 /// Checks that this process could create entries in `directory`, without writing.

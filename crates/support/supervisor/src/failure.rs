@@ -44,6 +44,9 @@ pub enum FailureKind {
         /// Its log file.
         log: PathBuf,
     },
+    /// One of its files was deleted.
+    #[error("has lost its file {}", .0.display())]
+    LostFile(PathBuf),
     /// It hangs or is outdated, and is still there.
     #[error("cannot be replaced: {0:#}")]
     Stuck(anyhow::Error),

@@ -41,6 +41,18 @@ pub fn find_by_stdin(file: &Path, argument: &str) -> io::Result<Option<Identity>
     })
 }
 
+/// What keeps a process from running, if the kernel does. Its own log would show nothing of that.
+pub(crate) fn describe_standstill(process: Identity) -> Option<String> {
+    let pid = process.pid;
+    // This comes first: under cgroup v1, a frozen process looks as if it waited for a disk.
+    if let Ok(Some(cgroup)) = host::cgroup::frozen_cgroup_of(pid) {
+        return Some(format!("process {pid} is frozen with the cgroup {}; thaw that", cgroup.display()));
+    }
+
+    let is_blocked = process.has_blocked_thread();
+    is_blocked.then(|| format!("process {pid} waits in the kernel; look for a disk or share that hangs"))
+}
+
 /// The variables with which a process was started.
 #[derive(Debug)]
 pub struct Environment(Vec<u8>);

@@ -9,6 +9,8 @@ use async_trait::async_trait;
 use host::process::Identity;
 use tokio::time::timeout;
 
+use crate::inspect::describe_standstill;
+
 /// The time between SIGTERM and SIGKILL.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// SIGKILL does not end a process that waits in the kernel, as for a disk that hangs.
@@ -48,6 +50,11 @@ pub trait Supervised: Send + Sync {
         std::future::pending().await
     }
 
+    /// A file that a running process has lost and does not create again. It then gets a successor, and is not killed for that.
+    fn lost_file(&self) -> Option<PathBuf> {
+        None
+    }
+
     /// Why it has exited, if the last line of its log is not the best explanation.
     fn explain_exit(&self) -> Option<String> {
         None
@@ -76,10 +83,11 @@ pub(crate) async fn kill(process: Identity) -> Result<()> {
     process.kill().with_context(|| format!("cannot kill process {pid}"))?;
 
     let exited = timeout(KILL_TIMEOUT, process.exited()).await.ok();
-    let exited = exited.with_context(|| {
-        format!(
+    let exited = exited.with_context(|| match describe_standstill(process) {
+        Some(standstill) => format!("SIGKILL has no effect: {standstill}"),
+        None => format!(
             "process {pid} is stuck in the kernel and cannot be killed; look for a disk or share that hangs"
-        )
+        ),
     })?;
     exited.with_context(|| format!("cannot watch process {pid}"))
 }

@@ -1,5 +1,6 @@
 //! The life of one supervised process.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use host::process::Identity;
@@ -28,6 +29,12 @@ pub enum State {
     Running(Identity),
     /// The last attempt has failed.
     Failed,
+}
+
+/// What is wrong with a process that has not exited.
+enum Trouble {
+    Hang(Hang),
+    LostFile(PathBuf),
 }
 
 /// Keeps one process running. Dropping it leaves the process alone.
@@ -133,30 +140,31 @@ impl<'a> Supervisor<'a> {
         Ok(started)
     }
 
-    /// Returns when the process has exited, or has hung and was killed.
+    /// Returns when the process has exited, has lost a file, or has hung and was killed.
     pub async fn wait_for_failure(&mut self, process: Identity) -> Failure {
         let supervised = self.supervised;
-        let hang = tokio::select! {
+        let trouble = tokio::select! {
             () = wait_for_exit(process) => None,
-            hang = self.wait_for_hang(process) => Some(hang),
+            trouble = self.wait_for_trouble(process) => Some(trouble),
         };
 
-        let kind = match hang {
-            Some(hang) => self.kill_hung(process, hang).await,
+        let kind = match trouble {
+            Some(Trouble::Hang(hang)) => self.kill_hung(process, hang).await,
+            Some(Trouble::LostFile(file)) => FailureKind::LostFile(file),
             None => FailureKind::exited(supervised),
         };
         self.failure(kind)
     }
 
-    async fn wait_for_hang(&mut self, process: Identity) -> Hang {
+    async fn wait_for_trouble(&mut self, process: Identity) -> Trouble {
         if let Err(hang) = self.wait_until_running(process).await {
-            return hang;
+            return Trouble::Hang(hang);
         }
 
         let supervised = self.supervised;
         tokio::select! {
             never = supervised.accompany(process) => match never {},
-            hang = self.keep_probing(process) => hang,
+            trouble = self.keep_probing(process) => trouble,
         }
     }
 
@@ -170,13 +178,16 @@ impl<'a> Supervisor<'a> {
         Ok(())
     }
 
-    async fn keep_probing(&mut self, process: Identity) -> Hang {
+    async fn keep_probing(&mut self, process: Identity) -> Trouble {
         let running_since = Instant::now();
         loop {
             sleep(PROBE_INTERVAL).await;
+            if let Some(file) = self.supervised.lost_file() {
+                return Trouble::LostFile(file);
+            }
             if let Err(hang) = wait_for_response(self.supervised, process, self.patience, &self.streak).await
             {
-                return hang;
+                return Trouble::Hang(hang);
             }
 
             if running_since.elapsed() >= RECOVERY_TIME {

@@ -156,6 +156,32 @@ async fn a_busy_process_gets_more_time_than_an_idle_one_and_is_reported() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_frozen_process_is_called_so() {
+    let script = Script::new(IDLE);
+    let process = script.start().await;
+    script.hang(process);
+
+    let mounts = host::mount::table().expect("the mounts");
+    let root = &mounts.iter().find(|mount| mount.kind == "cgroup2").expect("cgroup v2 is mounted").at;
+    let cgroup = root.join(format!("skiff-test-frozen-{}", process.pid));
+    std::fs::create_dir(&cgroup).expect("this test needs root");
+    std::fs::write(cgroup.join("cgroup.procs"), process.pid.to_string()).expect("moved");
+    std::fs::write(cgroup.join("cgroup.freeze"), "1").expect("frozen");
+
+    let streak = reports::Streak::new("the script", &Reports::default());
+    let hang = watchdog::wait_for_response(&script, process, 1, &streak).await.err();
+    std::fs::write(root.join("cgroup.procs"), process.pid.to_string()).expect("moved out");
+    std::fs::remove_dir(&cgroup).expect("removed");
+
+    let expected = format!(
+        "it is silent; process {} is frozen with the cgroup {}; thaw that",
+        process.pid,
+        cgroup.display()
+    );
+    assert_eq!(hang.map(|hang| hang.probe_error), Some(expected));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_adopted_process_that_hangs_is_killed() {
     let script = Script::new(IDLE);
     let hung = script.start().await;

@@ -9,6 +9,7 @@ use tokio::time::{sleep, timeout};
 use transport::retry::Backoff;
 
 use crate::Supervised;
+use crate::inspect::describe_standstill;
 use crate::reports::Streak;
 
 /// A process that does not respond hangs after this many seconds of doing nothing, or after this many in all.
@@ -39,17 +40,23 @@ pub(crate) async fn wait_for_response(
     streak: &Streak,
 ) -> Result<(), Hang> {
     let last_error = watch::Sender::new("no response".to_owned());
+    let describe_silence = || {
+        let error = last_error.borrow().clone();
+        match describe_standstill(process) {
+            Some(standstill) => format!("{error}; {standstill}"),
+            None => error,
+        }
+    };
     let report = || {
         let (name, log) = (supervised.name(), supervised.log_file());
-        let error = last_error.borrow().clone();
-        streak.report(format!("{name} does not respond ({error}); see {}", log.display()));
+        streak.report(format!("{name} does not respond ({}); see {}", describe_silence(), log.display()));
     };
 
     tokio::select! {
         biased;
         () = probe_until_response(supervised, process, &last_error) => Ok(()),
         seconds = count_silence(process, patience, report) => {
-            Err(Hang { seconds, probe_error: last_error.borrow().clone() })
+            Err(Hang { seconds, probe_error: describe_silence() })
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Runs the node's container runtime: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
 //! the archives in the images directory.
 
+use std::time::Duration;
+
 use host::process::LinuxRunner;
 use supervisor::{Reports, State, Supervisor};
 use tokio::sync::watch;
+use tokio::time::sleep;
 use transport::retry::Backoff;
 
 use super::ManagedRuntime;
@@ -15,6 +18,7 @@ use crate::paths::{Paths, cni_config_dir_in};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
+const CNI_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) struct RuntimeSupervisor {
     pub runtime: ManagedRuntime,
@@ -45,7 +49,7 @@ impl RuntimeSupervisor {
             let error = supervisor.keep_running().await;
             tracing::error!(error = format!("{error:#}"), "no longer restarting the container runtime");
         };
-        tokio::join!(supervise, self.serve_once_running(state), self.sync_cni_config());
+        tokio::join!(supervise, self.serve_once_running(state.clone()), self.sync_cni_config(state));
     }
 
     async fn serve_once_running(&self, mut state: watch::Receiver<State>) {
@@ -80,12 +84,47 @@ impl RuntimeSupervisor {
         archives.run(&self.archived, &self.ready, &self.workers).await;
     }
 
-    /// Keeps the CNI configuration up to date.
-    async fn sync_cni_config(&self) {
+    /// Keeps the CNI configuration up to date, and writes it again if it is deleted.
+    async fn sync_cni_config(&self, state: watch::Receiver<State>) {
         let mut pod_cidrs = self.pod_cidrs.clone();
-        while pod_cidrs.changed().await.is_ok() {
-            self.write_cni_config();
+        loop {
+            tokio::select! {
+                Ok(()) = pod_cidrs.changed() => self.write_cni_config(),
+                () = self.wait_until_cni_config_is_lost() => {
+                    let state = *state.borrow();
+                    self.restore_cni_config(state);
+                }
+            }
             self.workers.raise_all(Signal::RuntimeRecovered);
+        }
+    }
+
+    async fn wait_until_cni_config_is_lost(&self) {
+        let directory = cni_config_dir_in(&self.paths.data_dir);
+        loop {
+            sleep(CNI_CHECK_INTERVAL).await;
+            let is_expected = !self.external_cni && !self.pod_cidrs.borrow().is_empty();
+            if is_expected && network::has_no_config(&directory) {
+                tracing::warn!(directory = %directory.display(), "the CNI configuration is missing; writing it again");
+                return;
+            }
+        }
+    }
+
+    fn restore_cni_config(&self, state: State) {
+        self.write_cni_config();
+        let is_restored = !network::has_no_config(&cni_config_dir_in(&self.paths.data_dir));
+
+        // It reads the directory only when its watch fires, and that has ended if the directory was deleted.
+        if let (true, ManagedRuntime::Containerd(_), State::Running(containerd)) =
+            (is_restored, &self.runtime, state)
+        {
+            tracing::warn!(
+                "restarting containerd, so that it reads the CNI configuration; containers keep running"
+            );
+            if let Err(error) = containerd.terminate() {
+                tracing::error!(%error, "failed to stop containerd");
+            }
         }
     }
 

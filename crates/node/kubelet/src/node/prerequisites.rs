@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use api_machinery::value_ext::ValueExt;
 use cri::messages::{Image, StatusResponse};
-use host::access::{find_program, is_executable};
+use host::access::{NotExecutable, find_program, is_executable};
 use host::cgroup::Hierarchy;
 use serde_json::Value;
 
@@ -47,7 +47,14 @@ pub(super) fn unmet(
     }
 
     let missing = programs.iter().filter(|program| find_program(program).is_none());
-    missing.map(|program| format!("{} is not installed", program.display())).chain(problems).collect()
+    missing.map(|program| describe_missing(program)).chain(problems).collect()
+}
+
+fn describe_missing(program: &Path) -> String {
+    match NotExecutable::find(program) {
+        Some(file) => file.to_string(),
+        None => format!("{} is not installed", program.display()),
+    }
 }
 
 fn cni_problem(config: &Config, status: &StatusResponse) -> Option<String> {
@@ -134,6 +141,24 @@ mod tests {
         assert_eq!(programs("runc"), [RUNC_SHIM, "runc"].map(PathBuf::from));
         assert_eq!(programs("crun")[1], Path::new("/opt/crun"));
         assert!(programs("kata").is_empty());
+    }
+
+    #[test]
+    fn a_program_that_cannot_be_executed_is_not_called_missing() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let nft = directory.path().join("nft");
+        let mut config = Config::new("n", directory.path());
+        config.required_programs = vec![nft.clone()];
+        assert_eq!(unmet(&config, None, &[], true)[0], format!("{} is not installed", nft.display()));
+
+        host::files::write_atomic(&nft, b"", 0o644).expect("written");
+        assert_eq!(
+            unmet(&config, None, &[], true)[0],
+            format!(
+                "{} cannot be executed: permission denied (its mode is 0644; run chmod +x on it)",
+                nft.display()
+            )
+        );
     }
 
     #[test]

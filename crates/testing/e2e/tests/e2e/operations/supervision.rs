@@ -107,6 +107,88 @@ fn a_hung_agent_is_replaced_and_does_not_keep_a_hung_runtime() {
     wait_until_only_ready(&cluster);
 }
 
+/// Runs a command in the machine when a test fails. Under cgroup v1, nothing could kill a process that is left frozen.
+struct ThawOnPanic<'a>(&'a Cluster, String);
+
+impl Drop for ThawOnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking()
+            && let Err(error) = self.0.try_inside(&self.1)
+        {
+            eprintln!("failed to thaw the pod: {error}");
+        }
+    }
+}
+
+#[test]
+fn a_paused_pod_raises_no_alarm_and_is_thawed_by_the_successor_of_a_killed_agent() {
+    let cluster = start_cluster("paused-pod", "");
+    let container = run_pod(&cluster, "paused");
+
+    // As the kubelet does for a backup.
+    let cgroups = cluster.inside(&format!("cat /proc/{container}/cgroup"));
+    let v1 = cgroups.lines().find_map(|line| line.split_once(":freezer:"));
+    let (_, own) = v1.or_else(|| cgroups.split_once("0::")).expect("a cgroup");
+    let (pod_cgroup, _) = own.rsplit_once('/').expect("a parent");
+    let (file, frozen, thawed) = match v1 {
+        Some(_) => (format!("/sys/fs/cgroup/freezer{pod_cgroup}/freezer.state"), "FROZEN", "THAWED"),
+        None => (format!("/sys/fs/cgroup{pod_cgroup}/cgroup.freeze"), "1", "0"),
+    };
+    let records = cluster.data().join("agent/paused-pods").display().to_string();
+    cluster
+        .inside(&format!("mkdir {records} && ln -s {pod_cgroup} {records}/1-0-0 && echo {frozen} >{file}"));
+
+    // Like a probe that was under way, this hangs or fails. It must not hold up the runtime.
+    std::thread::scope(|scope| {
+        let _thaw = ThawOnPanic(&cluster, format!("echo {thawed} >{file}"));
+        scope.spawn(|| cluster.try_kubectl("exec paused -- true"));
+        run_pod(&cluster, "meanwhile");
+        let summary = cluster.kubectl("get --raw /api/v1/nodes/skiff-node/proxy/stats/summary");
+        assert!(summary.contains(r#""paused""#), "{summary}");
+        wait_until_only_ready(&cluster);
+        assert_eq!(cluster.inside(&format!("cat {file}")), frozen);
+
+        cluster.kill_nine(AGENT);
+        until(60, "the pod is thawed", || cluster.inside(&format!("ls {records}")).is_empty());
+        assert_eq!(cluster.inside(&format!("cat {file}")), thawed);
+    });
+
+    until(60, "it runs commands", || cluster.try_kubectl("exec paused -- true").is_ok());
+    assert_eq!(cluster.container_process("paused"), container);
+    assert_eq!(
+        cluster.kubectl("get events --field-selector type=Warning,involvedObject.kind=Pod -o name"),
+        ""
+    );
+}
+
+fn deleted_directories_come_back(name: &str, flags: &str) {
+    let cluster = start_cluster(name, flags);
+    let container = run_pod(&cluster, "before");
+    let (agent, dns_daemon) = (cluster.process(AGENT), cluster.process(DNS_DAEMON).expect("it runs"));
+
+    let agent_files = cluster.data().join("agent");
+    cluster.inside(&format!("cd {} && rm -r cni/net.d dns", agent_files.display()));
+    for file in ["cni/net.d/10-skiff.conflist", "dns/daemon.sock", "dns/daemon.log"] {
+        until(60, &format!("{file} is back"), || agent_files.join(file).exists());
+    }
+
+    wait_until_replaced(&cluster, DNS_DAEMON, &dns_daemon);
+    run_pod(&cluster, "after");
+    cluster.kubectl("exec after -- busybox nslookup -type=a kubernetes.default.svc.cluster.local");
+    wait_until_only_ready(&cluster);
+    assert_eq!((cluster.container_process("before"), cluster.process(AGENT)), (container, agent));
+}
+
+#[test]
+fn deleted_cni_and_dns_directories_come_back_while_the_node_runs() {
+    deleted_directories_come_back("deleted-dirs", "");
+}
+
+#[test]
+fn deleted_directories_come_back_on_containerd() {
+    deleted_directories_come_back("deleted-dirs-ctrd", "--container-runtime containerd");
+}
+
 #[test]
 fn parts_that_keep_failing_are_reported_and_end_no_others() {
     let cluster = start_cluster("failing-parts", "");

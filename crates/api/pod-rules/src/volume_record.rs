@@ -1,0 +1,168 @@
+//! The volume controller's record of a local-path volume, in an annotation of its PV.
+//!
+//! It changes in the same write as the PV's node, so at every moment the PV names the one copy that pods may use. A node reads it
+//! before it touches a directory, and only administrators can write it.
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, VolumeNodeAffinity};
+use serde::{Deserialize, Serialize};
+
+use crate::volume_status::{Action, Backup, Failure, Outcome};
+use crate::volumes::annotation;
+
+/// The PV annotation with a [`Record`].
+pub const RECORD: &str = "volume.skiff.dev/record";
+const VERSION: u32 = 1;
+
+/// What the controller must remember about a volume.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Record {
+    version: u32,
+    /// What is being done.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<Operation>,
+    /// Directories that are not, or no longer, the volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub leftovers: Vec<Leftover>,
+    /// The newest backups in the repository, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backups: Vec<Backup>,
+    /// When the latest backup of this PV succeeded, by the server's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backed_up: Option<Timestamp>,
+    /// Why the latest backup failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_failure: Option<Failure>,
+    /// How the latest request ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outcome: Option<Outcome>,
+}
+
+impl Default for Record {
+    fn default() -> Self {
+        Self {
+            version: VERSION,
+            operation: None,
+            leftovers: Vec::new(),
+            backups: Vec::new(),
+            backed_up: None,
+            backup_failure: None,
+            outcome: None,
+        }
+    }
+}
+
+/// A backup, restore or move in progress.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Operation {
+    /// Random. It is a part of the names of the operation's directories.
+    pub id: String,
+    /// The ID of its request; empty for a scheduled backup.
+    pub request: String,
+    /// What is being done.
+    pub action: Action,
+    /// Where the volume of a restore or a move will be.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub target: Option<Place>,
+    /// The PV's own node affinity, while the PV has one that no node matches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub suspended_affinity: Option<VolumeNodeAffinity>,
+    /// Whether the new copy is complete, so that its node may give it the volume's name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_switching: bool,
+}
+
+/// A directory on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Place {
+    /// The node's name.
+    pub node: String,
+    /// The absolute path.
+    pub path: String,
+}
+
+/// A directory that is left from an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Leftover {
+    /// Where it is.
+    pub place: Place,
+    /// The ID of that operation.
+    pub operation: String,
+    /// What becomes of it.
+    pub fate: Fate,
+}
+
+/// What becomes of a [`Leftover`], as soon as its node can be reached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Fate {
+    /// It is renamed, so that nothing takes it for the volume again, and then kept.
+    SetAside,
+    /// It stays until a user discards it, or the volume is deleted.
+    Keep,
+    /// It is removed.
+    Remove,
+    /// It is removed if it still has this fingerprint, with which it was copied. Otherwise it is set aside.
+    RemoveIfUnchanged(String),
+}
+
+/// A record that this version cannot act on.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    /// It does not decode.
+    #[error("the annotation {RECORD} of the PersistentVolume is invalid: {0}")]
+    Invalid(serde_json::Error),
+    /// A later release has written it.
+    #[error("the annotation {RECORD} of the PersistentVolume has version {0}, which needs a later Skiff")]
+    Version(u32),
+}
+
+impl Record {
+    /// A PV's record, which is empty until something is done with the volume.
+    pub fn of(volume: &PersistentVolume) -> Result<Record, RecordError> {
+        annotation(&volume.metadata, RECORD).map_or_else(|| Ok(Record::default()), Record::decode)
+    }
+
+    /// Decodes the annotation's value.
+    pub fn decode(text: &str) -> Result<Record, RecordError> {
+        let record: Record = serde_json::from_str(text).map_err(RecordError::Invalid)?;
+        if record.version == VERSION { Ok(record) } else { Err(RecordError::Version(record.version)) }
+    }
+
+    /// The annotation's value.
+    pub fn encode(&self) -> String {
+        serde_json::to_string(self).expect("it has only strings as keys")
+    }
+
+    /// The nodes that have one of the volume's other directories, and may therefore read its PV.
+    pub fn nodes(&self) -> impl Iterator<Item = &str> {
+        let target = self.operation.iter().filter_map(|operation| operation.target.as_ref());
+        target.chain(self.leftovers.iter().map(|leftover| &leftover.place)).map(|place| place.node.as_str())
+    }
+}
+
+/// A directory beside a volume's. Its name begins as the volume's does, so it is removed with the volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sibling {
+    /// A copy that is being restored or received.
+    Incoming,
+    /// A copy that another has replaced.
+    Replaced,
+    /// The volume at one instant, from which a backup is taken. The next backup removes one that was left.
+    Instant,
+}
+
+impl Sibling {
+    /// Its path, for the volume at `path` and the operation with this ID.
+    pub fn path(self, path: &str, volume: &str, operation: &str) -> String {
+        let kind = match self {
+            Self::Incoming => "incoming",
+            Self::Replaced => "replaced",
+            Self::Instant => "instant",
+        };
+        let parent = path.trim_end_matches('/').rsplit_once('/').map_or("", |(parent, _)| parent);
+        format!("{parent}/{volume}_{kind}-{operation}")
+    }
+}

@@ -87,6 +87,12 @@ pub fn release_idle_memory() {
     }
 }
 
+/// Takes back this thread's blocks that other threads have freed. The allocator does that only after many allocations, so a thread
+/// that allocates a few large buffers for others would pile them up for seconds.
+pub fn reuse_freed_memory() {
+    mi_collect(false);
+}
+
 /// Starts a round every few seconds. Runs on the thread of `block_on`, for which no runtime calls [`release_idle_memory`].
 pub async fn release_memory_periodically() -> Infallible {
     loop {

@@ -17,6 +17,7 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
+use crate::confinement::Confinement;
 use crate::spawn::spawn;
 use crate::unprivileged::User;
 
@@ -81,6 +82,8 @@ pub struct Command {
     pub output_limit: usize,
     /// It runs as this user instead of this process's.
     pub user: Option<User>,
+    /// It works on a weaker user's files.
+    pub confinement: Option<Confinement>,
 }
 
 impl Command {
@@ -97,6 +100,7 @@ impl Command {
             limit: Duration::from_secs(30),
             output_limit: 1 << 20,
             user: None,
+            confinement: None,
         }
     }
 
@@ -191,6 +195,9 @@ async fn run_to_end(command: &Command) -> io::Result<Output> {
         None => Stdio::piped(),
     };
     let mut process = child_command(command.program.as_ref());
+    if let Some(confinement) = &command.confinement {
+        confinement.apply(&mut process)?;
+    }
     process
         .args(&command.args)
         .envs(&command.env)
@@ -408,11 +415,21 @@ impl Identity {
     /// Whether one of its threads runs, waits for a CPU, or waits for a disk.
     #[must_use]
     pub fn has_busy_thread(&self) -> bool {
+        self.has_thread_in_state(&['R', 'D'])
+    }
+
+    /// Whether one of its threads waits in the kernel, where no signal reaches it.
+    #[must_use]
+    pub fn has_blocked_thread(&self) -> bool {
+        self.has_thread_in_state(&['D'])
+    }
+
+    fn has_thread_in_state(&self, states: &[char]) -> bool {
         offload::in_place(|| {
             let Ok(threads) = offload::fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
             threads.flatten().any(|thread| {
                 let stat = crate::files::read_lossy(thread.path().join("stat")).unwrap_or_default();
-                parse_stat(&stat).is_some_and(|stat| matches!(stat.state, 'R' | 'D'))
+                parse_stat(&stat).is_some_and(|stat| states.contains(&stat.state))
             })
         })
     }

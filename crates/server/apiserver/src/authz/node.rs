@@ -8,6 +8,7 @@ use std::sync::Arc;
 use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::volume_record::{RECORD, Record};
 use serde_json::Value;
 
 use super::rules::Rule;
@@ -227,6 +228,12 @@ impl NodeAuthorizer {
                 let Some(volume) = volume else { return Ok(false) };
                 // The kubelet reads a local-path PV before it removes the directory, when no pod uses it any more.
                 if volume["metadata"]["annotations"][pod_rules::local_path::NODE] == node {
+                    return Ok(true);
+                }
+
+                // It also reads one of which it receives a copy, or still has one.
+                let record = volume["metadata"]["annotations"][RECORD].as_str().map(Record::decode);
+                if matches!(record, Some(Ok(record)) if record.nodes().any(|named| named == node)) {
                     return Ok(true);
                 }
 

@@ -49,6 +49,10 @@ use crate::watch::Cache;
 /// Applies to the response headers; bodies and upgraded connections have no deadline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// An extension of an in-process request for an upgrade. Such a client has no connection, so it gets the backend's.
+#[derive(Clone)]
+pub struct InProcessUpgrade(pub tokio::sync::mpsc::Sender<Stream>);
+
 /// Serves `proxy`, `exec`, `attach` and `portforward`.
 pub(crate) struct Proxy {
     pub kubelets: Arc<KubeletClient>,
@@ -95,7 +99,9 @@ pub(crate) async fn forward(
         return Ok(redirect_to_slash(&parts));
     }
 
-    let client = if upgrading { Some(take_upgrade(&mut parts, &body)?) } else { None };
+    let in_process = parts.extensions.remove::<InProcessUpgrade>();
+    let client =
+        if upgrading && in_process.is_none() { Some(take_upgrade(&mut parts, &body)?) } else { None };
     let host = requested_host(&parts);
     let requested = Streams::of(|name| call.query.flag(name));
     let translation = Translation::of(&call.info.subresource, requested, &parts)?;
@@ -105,8 +111,15 @@ pub(crate) async fn forward(
     }
 
     let (exchanged, backend) = send(&proxy.kubelets, &target, outgoing, upgrading).await?;
-    let Exchanged { mut response, upgraded } = exchanged;
+    let Exchanged { mut response, mut upgraded } = exchanged;
     let status = response.status();
+
+    if let Some(InProcessUpgrade(receiver)) = in_process
+        && let Some(backend) = upgraded.take()
+    {
+        receiver.try_send(backend).map_err(|_| ApiError::internal("the client has stopped waiting"))?;
+        return Ok(client_response(response, warnings, None));
+    }
     if let (Some(client), Some(backend)) = (client, upgraded) {
         if let Some(translation) = &translation {
             translation.rewrite_response(response.headers_mut())?;

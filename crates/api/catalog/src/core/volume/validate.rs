@@ -436,6 +436,15 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Erro
     {
         remove(csi, "controllerExpandSecretRef");
     }
+
+    // Skiff moves a local-path volume in one write, which also changes its record. Admission leaves that to administrators.
+    let record = |volume: &Value| volume["metadata"]["annotations"]["volume.skiff.dev/record"].clone();
+    let is_moved = record(new).is_string() && record(new) != record(old);
+    for source in ["local", "hostPath"] {
+        if is_moved && allowed[source].is_object() && old["spec"][source].is_object() {
+            allowed[source]["path"] = old["spec"][source]["path"].clone();
+        }
+    }
     if SOURCES.iter().any(|source| !check::unchanged(allowed.get(*source), old_spec.get(source).value())) {
         spec.get("persistentvolumesource")
             .forbidden(errors, "spec.persistentvolumesource is immutable after creation");
@@ -444,6 +453,7 @@ pub(crate) fn validate_volume_update(new: &Value, old: &Value, errors: &mut Erro
     validate_same_volume_mode(&spec, &old_spec, errors);
     let affinity = old_spec.get("nodeAffinity");
     if affinity.is_set()
+        && !is_moved
         && !same_but_for_beta_labels(&new["spec"]["nodeAffinity"], &old["spec"]["nodeAffinity"])
     {
         let detail = format!("{}, except for updating from beta label to GA", check::IMMUTABLE);

@@ -9,6 +9,7 @@ mod helm_jobs;
 mod helm_releases;
 mod nodes;
 mod server_records;
+mod volumes;
 mod write;
 
 use api_machinery::status::ApiError;
@@ -62,6 +63,8 @@ pub async fn validate(
     match (group, plural) {
         ("", "secrets" | "configmaps") => Box::pin(validate_secret_or_config_map(&write)).await,
         ("", "nodes") => Box::pin(nodes::validate(&write)).await,
+        ("", "persistentvolumeclaims") => Box::pin(volumes::validate_claim(&write)).await,
+        ("", "persistentvolumes") => Box::pin(volumes::validate_volume(&write)).await,
         ("apiextensions.k8s.io", "customresourcedefinitions") => {
             Box::pin(helm_charts::validate_crd(&write)).await
         }

@@ -1,4 +1,4 @@
-//! Protects the ConfigMaps and Leases in `kube-system` through which servers talk to each other and to their agents.
+//! Protects the ConfigMaps, Secrets and Leases in `kube-system` through which servers talk to each other and to their agents.
 //!
 //! Many add-ons may write all ConfigMaps or Leases there, for their own settings or for leader election. The end-to-end test
 //! with two teams fails if a server creates a record that this table lacks.
@@ -27,7 +27,7 @@ struct Record {
     reason: &'static str,
 }
 
-const RECORDS: [Record; 5] = [
+const RECORDS: [Record; 6] = [
     Record {
         plural: "configmaps",
         selectors: &[Selector::Name(SETTINGS)],
@@ -50,8 +50,17 @@ const RECORDS: [Record; 5] = [
     },
     Record {
         plural: "leases",
-        selectors: &[Selector::Name("skiff-upgrade"), Selector::Name("skiff-helm-controller")],
-        reason: "it admits one upgrade or one Helm controller at a time",
+        selectors: &[
+            Selector::Name("skiff-upgrade"),
+            Selector::Name("skiff-helm-controller"),
+            Selector::Name("skiff-volume-controller"),
+        ],
+        reason: "it admits one upgrade, one Helm controller or one volume controller at a time",
+    },
+    Record {
+        plural: "secrets",
+        selectors: &[Selector::Name("skiff-volume-backup")],
+        reason: "it is the key of the volumes' backups",
     },
 ];
 

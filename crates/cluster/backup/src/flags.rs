@@ -19,7 +19,7 @@ const MAX_PASSPHRASE_BYTES: u64 = 4 << 10;
 pub struct ScheduleFlags {
     /// Do not take scheduled snapshots
     #[arg(long)]
-    pub(crate) etcd_disable_snapshots: bool,
+    pub etcd_disable_snapshots: bool,
     /// When to take snapshots: a cron schedule in UTC, or such as "@every 6h"
     #[arg(long, default_value = "0 */12 * * *", value_parser = parse_schedule, value_name = "SCHEDULE")]
     pub(crate) etcd_snapshot_schedule_cron: Schedule,
@@ -107,7 +107,8 @@ pub(crate) enum BucketLookup {
     Path,
 }
 
-fn parse_schedule(text: &str) -> Result<Schedule> {
+/// Parses a cron schedule that fires at some time.
+pub fn parse_schedule(text: &str) -> Result<Schedule> {
     let schedule = Schedule::parse(text).map_err(anyhow::Error::msg)?;
     let start = jiff::Timestamp::UNIX_EPOCH.to_zoned(jiff::tz::TimeZone::UTC);
     ensure!(schedule.next(&start).is_some(), "this schedule never fires");

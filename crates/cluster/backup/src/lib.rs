@@ -14,14 +14,14 @@ mod key_files;
 pub mod quota;
 pub mod repair;
 mod restore;
-mod s3;
+pub mod s3;
 mod save;
 mod server;
 mod source;
 mod space;
 mod support;
 
-pub use flags::{ScheduleFlags, read_passphrase};
+pub use flags::{ScheduleFlags, parse_schedule, read_passphrase};
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
-pub use support::{revision_after_recovery, sync_directory};
+pub use support::{create_directory, revision_after_recovery, sync_directory};

@@ -1,4 +1,4 @@
-//! A client for the S3 bucket of snapshots. Files move in parts, so memory holds one part.
+//! A client for the S3 bucket of snapshots, or of volumes' backups. Files move in parts, so memory holds one part.
 //!
 //! It follows no redirect. Without keys in the flags, it uses AWS's standard credential chain.
 
@@ -23,14 +23,14 @@ use offload::fs::File;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::archive::MAGIC;
-use crate::flags::{BucketLookup, S3Flags, parse_name};
+use crate::flags::{BucketLookup, S3Flags, ScheduleFlags, parse_name};
 use crate::support::{block_on, read_limited};
 
 /// The size of a part. S3 needs at least 5 MiB, and allows 10,000 parts.
 const PART_BYTES: usize = 8 << 20;
 const MAX_PARTS: usize = 10_000;
 /// The most pages of a listing, of 1,000 objects each.
-const MAX_PAGES: usize = 100;
+const MAX_PAGES: usize = 1000;
 const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
 const AWS_ENDPOINT: &str = "s3.amazonaws.com";
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
@@ -39,9 +39,11 @@ const QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 const PATH: &AsciiSet = &QUERY.remove(b'/');
 
 /// An object in the bucket's folder.
-pub(crate) struct Object {
-    pub(crate) name: String,
-    pub(crate) size: u64,
+pub struct Object {
+    /// The last part of its key.
+    pub name: String,
+    /// In bytes.
+    pub size: u64,
     pub(crate) modified: String,
 }
 
@@ -52,7 +54,7 @@ enum CredentialSource {
 }
 
 /// A folder of a bucket.
-pub(crate) struct Bucket {
+pub struct Bucket {
     client: Client,
     scheme: &'static str,
     host: String,
@@ -64,6 +66,31 @@ pub(crate) struct Bucket {
     region: String,
     credentials: CredentialSource,
     timeout: Duration,
+}
+
+/// A folder of a bucket other than that of snapshots. It is reached with the same credentials and TLS settings.
+#[derive(Clone)]
+pub struct BucketAddress(S3Flags);
+
+impl BucketAddress {
+    /// `path` is `BUCKET[/FOLDER]`. Without an endpoint, that of snapshots applies.
+    pub fn new(flags: &ScheduleFlags, endpoint: Option<&str>, path: &str) -> BucketAddress {
+        let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
+        let mut flags = flags.storage.s3.clone();
+        flags.etcd_s3 = true;
+        flags.etcd_s3_bucket = Some(bucket.to_owned());
+        flags.etcd_s3_folder = Some(folder.to_owned());
+        if let Some(endpoint) = endpoint {
+            endpoint.clone_into(&mut flags.etcd_s3_endpoint);
+            flags.etcd_s3_insecure = false;
+        }
+        BucketAddress(flags)
+    }
+
+    /// Validates the settings and reads the credentials. Sends nothing.
+    pub fn open(&self) -> Result<Bucket> {
+        Bucket::new(&self.0)?.context("S3 is not enabled")
+    }
 }
 
 impl Bucket {
@@ -116,14 +143,23 @@ impl Bucket {
 
     /// The objects in the folder.
     pub(crate) fn list(&self) -> Result<Vec<Object>> {
+        self.list_prefix(&self.key_prefix, "/")
+    }
+
+    /// The objects at any depth below a path in the folder.
+    pub fn list_below(&self, path: &str) -> Result<Vec<Object>> {
+        self.list_prefix(&format!("{}{path}/", self.key_prefix), "")
+    }
+
+    fn list_prefix(&self, prefix: &str, delimiter: &str) -> Result<Vec<Object>> {
         let mut objects = Vec::new();
         let mut token = String::new();
         for _ in 0..MAX_PAGES {
             let query = [
                 ("continuation-token", &*token),
-                ("delimiter", "/"),
+                ("delimiter", delimiter),
                 ("list-type", "2"),
-                ("prefix", &self.key_prefix),
+                ("prefix", prefix),
             ];
             let query: Vec<_> = query.into_iter().filter(|(_, value)| !value.is_empty()).collect();
             let text = body_text(&self.send(Method::GET, "", &query, "", Bytes::new())?);
@@ -132,8 +168,8 @@ impl Bucket {
             ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
 
             for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
-                let name = xml::text(entry, &["Key"]).strip_prefix(&self.key_prefix).unwrap_or_default();
-                let Ok(name) = parse_name(name) else { continue };
+                let name = xml::text(entry, &["Key"]).strip_prefix(prefix).unwrap_or_default();
+                let Ok(name) = parse_name(name.rsplit('/').next().unwrap_or_default()) else { continue };
                 objects.push(Object {
                     name,
                     size: xml::text(entry, &["Size"]).parse().unwrap_or(0),
@@ -149,7 +185,35 @@ impl Bucket {
         bail!("{} has more than {MAX_PAGES} pages of objects", self.location(""))
     }
 
-    pub(crate) fn delete(&self, name: &str) -> Result<()> {
+    /// An object's size, or `None` if it does not exist.
+    pub fn size(&self, name: &str) -> Result<Option<u64>> {
+        match self.send(Method::HEAD, name, &[], "", Bytes::new()) {
+            Ok(response) => {
+                let size = header_text(&response, header::CONTENT_LENGTH).parse();
+                Ok(Some(size.with_context(|| format!("{} has no size", self.location(name)))?))
+            }
+            Err(error)
+                if matches!(error.downcast_ref(), Some(Refusal { status: StatusCode::NOT_FOUND, .. })) =>
+            {
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Reads between one byte and 8 MiB of an object.
+    pub fn read(&self, name: &str, range: std::ops::Range<u64>) -> Result<Bytes> {
+        let range = format!("bytes={}-{}", range.start, range.end - 1);
+        Ok(self.send(Method::GET, name, &[], &range, Bytes::new())?.into_body())
+    }
+
+    /// Creates or replaces an object in one request.
+    pub fn write(&self, name: &str, contents: Bytes) -> Result<()> {
+        self.send(Method::PUT, name, &[], "", contents).map(drop)
+    }
+
+    /// Deletes an object, if it exists.
+    pub fn delete(&self, name: &str) -> Result<()> {
         self.send(Method::DELETE, name, &[], "", Bytes::new()).map(drop)
     }
 
@@ -157,7 +221,7 @@ impl Bucket {
     pub(crate) fn upload(&self, name: &str, path: &Path) -> Result<()> {
         let mut file = File::open(path).with_context(|| format!("cannot read {}", path.display()))?;
         if file.metadata()?.len() <= PART_BYTES as u64 {
-            return self.send(Method::PUT, name, &[], "", read_part(&mut file)?).map(drop);
+            return self.write(name, read_part(&mut file)?);
         }
 
         let text = body_text(&self.send(Method::POST, name, &[("uploads", "")], "", Bytes::new())?);

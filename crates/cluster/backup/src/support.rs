@@ -72,7 +72,7 @@ pub fn sync_directory(directory: &Path) -> Result<()> {
 }
 
 /// Durably creates a directory and its parents, with mode 0700.
-pub(crate) fn create_directory(directory: &Path) -> Result<()> {
+pub fn create_directory(directory: &Path) -> Result<()> {
     let Some(parent) = directory.parent() else { return Ok(()) };
     if directory.is_directory() {
         return Ok(());

@@ -169,7 +169,7 @@ pub const KINDS: &[Kind] = {
             Rebuilt,
             ByOwner,
             "skiff-data.json server/cred/kubeconfig-mode server/restore-incomplete server/etcd/was-reset server/etcd/copy/** \
-             server/programs/download/** server/damaged/**",
+             server/programs/download/** server/volume-work/** server/damaged/**",
         ),
         server(
             Users,
@@ -206,15 +206,15 @@ pub const KINDS: &[Kind] = {
         agent(
             Rebuilt,
             ByOwner,
-            "agent/pulled-images.json agent/self-test.* agent/pods/*/damaged/** \
+            "agent/pulled-images.json agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
              agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/cni/bin/* agent/pods/*/containers/** \
              agent/pods/*/host-paths/** agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
-             device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
+             agent/programs/** agent/volume-work/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
         ),
         agent(
             Users,
             ByOwner,
-            "storage/pvc-*/** agent/pods/*/volumes/** agent/pods/*/volumeDevices/** agent/pod-logs/** agent/plugins/** \
+            "storage/pvc-*/** storage/restored-*/** agent/pods/*/volumes/** agent/pods/*/volumeDevices/** agent/pod-logs/** agent/plugins/** \
              agent/plugins_registry/** agent/images/** agent/pod-manifests/** agent/etc/** agent/cni/net.d/** \
              agent/runtime/containers/*/upper/** agent/runtime/containers/*/volume-*/**",
         ),

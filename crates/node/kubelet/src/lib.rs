@@ -18,7 +18,7 @@
 //!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
 //!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`, `standard_paths`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
-//!    `topology_manager`.
+//!    `topology_manager`, `volume_sessions`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `pod_bridge`, `server`, `cloud_disks`, `host_shutdown`, `node_runtime`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
@@ -100,6 +100,7 @@ mod tokens;
 mod topology_manager;
 mod user_namespaces;
 mod volume_ownership;
+pub mod volume_sessions;
 mod volumes;
 mod worker_registry;
 
@@ -110,5 +111,6 @@ mod fake_api;
 
 pub use config::Config;
 
-pub use kubelet::{Error, check_host, run};
+pub use kubelet::{Error, check_host, run, run_with_volume_sessions};
+pub use local_path::thaw_paused_pods;
 pub use server::ServerError;

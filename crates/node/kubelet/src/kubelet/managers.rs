@@ -22,6 +22,7 @@ use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
+use crate::local_path::PodPauser;
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
 use crate::object_cache::ObjectCache;
@@ -39,6 +40,7 @@ use crate::standard_paths::cni::CniDirectories;
 use crate::status_manager::StatusManager;
 use crate::tokens::TokenManager;
 use crate::topology_manager::TopologyManager;
+use crate::volume_sessions::{NodeVolumes, SessionHandler};
 use crate::volumes::{Projector, VolumeManager};
 use crate::worker_registry::{Signal, WorkerRegistry};
 
@@ -57,6 +59,8 @@ pub(crate) struct Kubelet {
     pub(super) user_namespaced: UserNamespaceCounts,
     pub(super) cut_off_sandboxes: CutOffSandboxes,
     pub evidence: PodEvidence,
+    pub pauser: PodPauser,
+    pub(super) session_handler: Option<Arc<dyn SessionHandler>>,
     /// Has the policy `none` until it is replaced.
     pub cpus: Arc<CpuManager>,
     /// `None` with the topology manager policy `none`.
@@ -89,10 +93,16 @@ impl Kubelet {
             )
         });
 
+        let groups = config.pod_cgroup_names();
+        let pauser =
+            PodPauser::new(context.clone(), runtime.clone(), groups.clone(), config.data_dir.clone(), None);
+
         Self {
             tracer,
             aligner: None,
-            groups: config.pod_cgroup_names(),
+            groups,
+            pauser,
+            session_handler: None,
             probe_counts: ProbeCounts::default(),
             imported_images: ImportedNames::default(),
             archived_images: ArchivedImages::default(),
@@ -111,6 +121,17 @@ impl Kubelet {
             workers,
             tokens,
             mounts,
+        }
+    }
+
+    pub(super) fn node_volumes(&self) -> NodeVolumes {
+        NodeVolumes {
+            context: self.context.clone(),
+            node_name: self.config.node_name.clone(),
+            paths: self.config.paths(),
+            pauser: self.pauser.clone(),
+            prober: Arc::default(),
+            locks: Arc::default(),
         }
     }
 
@@ -216,6 +237,7 @@ impl Kubelet {
             entropy: self.context.entropy.clone(),
             counts: self.probe_counts.clone(),
             evidence: self.evidence.clone(),
+            pauser: self.pauser.clone(),
             epoch: tokio::time::Instant::now(),
         }
     }
@@ -264,6 +286,7 @@ impl Kubelet {
             devices: self.devices.clone(),
             dra: self.dra.clone(),
             user_namespaced: self.user_namespaced.clone(),
+            pauser: self.pauser.clone(),
             network_gate: config.network_gate.clone(),
             resolv_conf: config.resolv_conf.clone(),
             managed_runtime,

@@ -42,6 +42,7 @@ use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
 use crate::stats::Stats;
 use crate::topology_manager::load_aligner;
+use crate::volume_sessions::SessionHandler;
 use crate::worker_registry::WorkerRegistry;
 use crate::{
     devices, host_setup, local_path, log_rotation, network, node_shutdown, pod_resources, standard_paths,
@@ -86,7 +87,17 @@ pub fn check_host(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Runs the kubelet until `context.shutdown`. Containers keep running. Fails only during startup.
-pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
+pub async fn run(context: Context, config: Config) -> Result<(), Error> {
+    run_with_volume_sessions(context, config, None).await
+}
+
+/// Like [`run`], for a kubelet whose volumes can be backed up and moved.
+pub async fn run_with_volume_sessions(
+    context: Context,
+    mut config: Config,
+    session_handler: Option<Arc<dyn SessionHandler>>,
+) -> Result<(), Error> {
+    local_path::thaw_paused_pods(&config.data_dir);
     check_host(&config).map_err(Error::Host)?;
     host_setup::configure_process(&config);
 
@@ -116,6 +127,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), Error> {
     let cpus = CpuManager::load(&config).map_err(|error| Error::Host(error.into()))?;
     let mut kubelet = Kubelet::new(context, config, runtime, mounts, WorkerRegistry::default());
     kubelet.cpus = Arc::new(cpus);
+    kubelet.session_handler = session_handler;
     kubelet.aligner = load_aligner(&kubelet.config).map_err(Error::Host)?;
     if kubelet.config.host.iptables_util_chains {
         kubelet.spawn(host_setup::sync_iptables_chains());
@@ -188,7 +200,7 @@ impl Kubelet {
         };
         let stats = Arc::new(Stats::new(context.clone(), config, pods.clone(), workers.clone(), sources));
 
-        let pressure = self.start_eviction(&stats, &pods, &machine);
+        let pressure = self.start_eviction(&stats, &pods, &machine, &own_node);
         let shutting_down = self.start_shutdown_manager();
         self.start_plugins(&own_node);
 
@@ -331,7 +343,29 @@ impl Kubelet {
             prober: Default::default(),
         };
         remover.start();
+
+        let checker = local_path::quota::DirectoryChecker {
+            context: self.context.clone(),
+            own_node: own_node.clone(),
+            node_name: node_name.clone(),
+            paths: self.config.paths(),
+            prober: Default::default(),
+        };
+        self.spawn(checker.run());
         self.spawn(local_path::run(self.context.clone(), own_node.clone(), node_name, self.config.paths()));
+    }
+
+    fn start_volume_usage(&self, own_node: &Informer<Node>) -> watch::Sender<local_path::EvictingDisks> {
+        let (observed_disks, disks) = watch::channel(Default::default());
+        let publisher = local_path::UsagePublisher {
+            context: self.context.clone(),
+            own_node: own_node.clone(),
+            node_name: self.config.node_name.clone(),
+            paths: self.config.paths(),
+            disks,
+        };
+        self.spawn(publisher.run());
+        observed_disks
     }
 
     fn start_log_rotation(&self) {
@@ -452,6 +486,7 @@ impl Kubelet {
         stats: &Arc<Stats>,
         pods: &Informer<Pod>,
         machine: &Machine,
+        own_node: &Informer<Node>,
     ) -> watch::Receiver<Conditions> {
         let events = self.events.clone();
         let clock = self.context.clock.clone();
@@ -474,6 +509,7 @@ impl Kubelet {
             evictions: self.evictions.clone(),
             pods_memory: machine.memory.saturating_sub(self.config.reserved.memory),
             conditions,
+            disks: self.start_volume_usage(own_node),
         };
         self.spawn(manager.run());
         pressure
@@ -561,6 +597,7 @@ impl Kubelet {
             user_namespaced: self.user_namespaced.clone(),
             version: self.config.version.clone(),
             config: Arc::new(self.config.to_configz()),
+            volume_sessions: self.session_handler.clone().map(|handler| (handler, self.node_volumes())),
         };
 
         for address in server::local::loopback_addresses(&self.config) {

@@ -3,7 +3,10 @@
 //!
 //! The provisioner (`pod_rules::local_path`) decides where a volume is and when it is deleted.
 
+mod pause;
+pub(crate) mod quota;
 mod removal;
+mod usage;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,13 +18,16 @@ use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
-use pod_rules::local_path::{self, DIRECTORY, LOCAL_VOLUMES, RECORDS_USE, TRACKED_BY};
+use pod_rules::local_path::{self, DIRECTORY, ENFORCES_SIZES, LOCAL_VOLUMES, RECORDS_USE, TRACKED_BY};
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
+pub(crate) use self::pause::PodPauser;
+pub use self::pause::{Pause, thaw_paused_pods};
 pub(crate) use self::removal::Remover;
+pub(crate) use self::usage::{EvictingDisk, EvictingDisks, UsagePublisher};
 use crate::paths::Paths;
 use crate::pod::has_had_containers;
 
@@ -54,7 +60,7 @@ async fn publish_directory(context: &Context, node: &Node, paths: &Paths) -> any
         record_storage_dir(paths)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
-    for key in [LOCAL_VOLUMES, RECORDS_USE] {
+    for key in [LOCAL_VOLUMES, ENFORCES_SIZES, RECORDS_USE] {
         if annotation(&node.metadata, key) != Some(VERSION) {
             updates.insert(key.to_owned(), VERSION.to_owned());
         }
@@ -125,13 +131,24 @@ pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &
     if path.is_present() || !can_create_directory(paths, volume, path) {
         return Ok(());
     }
-    let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(()) };
+    create_recorded_directory(paths, path)
+}
 
-    // A nodePath may hold other data, so only what is recorded here is ever removed from it.
-    if !is_in_storage_dir(paths, path) && !paths.is_node_path_volume(path) {
+/// A nodePath may hold other data, so only what is recorded here is ever removed from it.
+pub(crate) fn record_directory(paths: &Paths, path: &Path) -> io::Result<()> {
+    if let Some(name) = path.file_name()
+        && !is_in_storage_dir(paths, path)
+        && !paths.is_node_path_volume(path)
+    {
         offload::fs::create_dir_all(paths.node_path_links())?;
         offload::fs::symlink(path, paths.node_path_links().join(name))?;
     }
+    Ok(())
+}
+
+pub(crate) fn create_recorded_directory(paths: &Paths, path: &Path) -> io::Result<()> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    record_directory(paths, path)?;
 
     // Any container user may write. The parent directory keeps other users of the host out.
     host::files::create_dir_if_missing(parent, 0o700)?;

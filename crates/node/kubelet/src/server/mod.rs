@@ -9,6 +9,7 @@ mod log_query;
 mod pages;
 mod sockets;
 pub(crate) mod streams;
+mod volume_sessions;
 
 use std::io;
 use std::net::SocketAddr;
@@ -51,6 +52,7 @@ use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
 use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
+use crate::volume_sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
 use crate::worker_registry::WorkerRegistry;
 
 /// The limit on open connections. An API server opens one for each log that is followed.
@@ -96,6 +98,8 @@ pub(crate) struct ServerState {
     pub version: String,
     /// The configuration as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
+    /// `None` in a kubelet that runs alone.
+    pub volume_sessions: Option<(Arc<dyn SessionHandler>, NodeVolumes)>,
 }
 
 impl ServerState {
@@ -259,6 +263,11 @@ fn sample_request(server: &ServerState, request: &Request<Incoming>) -> Option<A
 async fn route_request(server: &ServerState, path: &[&str], request: Request<Incoming>) -> Response<Body> {
     if let Some(message) = server.endpoints.disabled_message(path) {
         return text_response(StatusCode::METHOD_NOT_ALLOWED, message);
+    }
+    if path == [SESSION_PATH]
+        && let Some(sessions) = server.volume_sessions.clone()
+    {
+        return volume_sessions::serve(server, sessions, request);
     }
     if let Some(target) = streams::StreamTarget::of(path) {
         return streams::serve(server, target, request).await;

@@ -42,6 +42,8 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     preflight::at_start(&flags.setup(adoption.knows_cidrs())?).await?;
     check_kubelet_port(&flags.node)?;
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
+    // The kubelet does so too, but it may have to wait for a server first.
+    kubelet::thaw_paused_pods(&flags.node.data_dir);
     check_component_args(&flags.node)?;
     let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
     flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
@@ -127,7 +129,10 @@ async fn start_components(
         move |context| network.clone().run(context, kubelet_client.clone()).err_into(),
     ));
 
-    components.spawn_boxed(async move { kubelet::run(kubelet_context, kubelet).await.context("kubelet") });
+    let sessions = Arc::new(volume_data::node::Sessions::new(crate::volumes::restic_sources(node)?));
+    components.spawn_boxed(async move {
+        kubelet::run_with_volume_sessions(kubelet_context, kubelet, Some(sessions)).await.context("kubelet")
+    });
     let dns_context = proxy_context.clone();
     components.spawn_boxed(async move { dns::run(dns_context, dns).await.context("DNS") });
 

@@ -166,6 +166,9 @@ pub enum Command {
     /// Save, list, verify and restore snapshots of the cluster
     #[command(visible_alias = "etcd-snapshot")]
     Snapshot(Box<backup::command::SnapshotFlags>),
+    /// List, back up, restore and move local-path volumes
+    #[command(alias = "volumes")]
+    Volume(Box<crate::volumes::VolumeFlags>),
     /// Copy a running cluster, such as k3s, into a new data directory
     Import(import::command::ImportFlags),
     /// Repair the embedded store

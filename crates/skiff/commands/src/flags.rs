@@ -61,6 +61,8 @@ pub struct ServerFlags {
     #[command(flatten)]
     pub snapshots: backup::ScheduleFlags,
     #[command(flatten)]
+    pub volume_backups: volume_data::options::VolumeBackupFlags,
+    #[command(flatten)]
     pub ha: managed_etcd::HaFlags,
     #[command(flatten)]
     pub node: Recorded<NodeFlags>,

@@ -39,6 +39,7 @@ mod stored_version;
 mod tasks;
 mod thread_floor;
 mod upgrade;
+mod volumes;
 mod why;
 mod workers;
 
@@ -87,6 +88,7 @@ pub fn main() -> ExitCode {
             | Command::Kubeconfig(_)
             | Command::Tool(_)
             | Command::Upgrade(_)
+            | Command::Volume(_)
             | Command::Why(_)
     );
     match run(flags.command).and_then(|()| check_output()) {
@@ -215,6 +217,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
         Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
+        Command::Volume(flags) => volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
             .run_until_cancelled(import::run(flags))
             .await

@@ -56,6 +56,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     let addons = addons_config(&flags)?;
     let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
+    let volumes = crate::volumes::controller_config(&flags)?;
 
     // Bound first, so that a port conflict is reported at once.
     let listener = transport::reservation::bind(plan.listen)
@@ -102,8 +103,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
 
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
-    if plan.local_storage {
-        components.spawn_boxed(local_storage::run(loopback.clone(), shutdown.clone()));
+    if let Some(mut config) = volumes {
+        config.after_new_key = crate::volumes::snapshot_hook(&flags, &datastore)?;
+        start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }
 
     if !flags.disable_agent {
@@ -118,6 +120,30 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     outcome
 }
 
+/// The context of a component that acts as an administrator under a name of its own.
+fn context_of(server: &ApiServer, context: &Context, user: &str) -> Context {
+    Context {
+        client: server.client(UserInfo::new(user, &["system:masters", "system:authenticated"])),
+        tasks: TaskTracker::new(),
+        ..context.clone()
+    }
+}
+
+/// Every server creates the default StorageClass, and one of them runs the volume controller.
+fn start_local_storage(
+    server: &ApiServer,
+    config: volume_data::controller::Config,
+    context: &Context,
+    leader_elect: bool,
+    components: &mut JoinSet<Result<()>>,
+) {
+    components.spawn_boxed(local_storage::run(context.client.clone(), context.shutdown.clone()));
+
+    let context = context_of(server, context, "system:skiff:volumes");
+    let run = move |context| volume_data::controller::run(context, config.clone());
+    components.spawn_boxed(run_in_server(context, volume_data::controller::NAME, leader_elect, run));
+}
+
 /// Every server applies its own manifests directory, and one of them runs the Helm controller.
 fn start_addons(
     server: &Arc<ApiServer>,
@@ -126,22 +152,16 @@ fn start_addons(
     leader_elect: bool,
     components: &mut JoinSet<Result<()>>,
 ) {
-    let context_of = |user: &str| Context {
-        client: server.client(UserInfo::new(user, &["system:masters", "system:authenticated"])),
-        tasks: TaskTracker::new(),
-        ..context.clone()
-    };
-
     if let Some(helm) = config.helm.clone() {
         let run = move |context| addons::helm::run(context, helm.clone());
         components.spawn_boxed(run_in_server(
-            context_of("system:skiff:helm"),
+            context_of(server, context, "system:skiff:helm"),
             addons::helm::NAME,
             leader_elect,
             run,
         ));
     }
-    components.spawn_boxed(addons::run(context_of("system:skiff:addons"), config));
+    components.spawn_boxed(addons::run(context_of(server, context, "system:skiff:addons"), config));
 }
 
 /// Starts this server's etcd member, if it has one, and waits for a quorum. Returns false if shutdown comes first.
@@ -228,6 +248,7 @@ pub async fn start_api_server_only(flags: &ServerFlags) -> Result<(Arc<ApiServer
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     flags.ha.check()?;
     backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
+    crate::volumes::controller_config(flags)?;
     flags.datastore.clone().set_prefix(ServerConfig::from_flags(flags)?.config.etcd_prefix.as_deref())?;
     addons_config(flags).map(drop)
 }

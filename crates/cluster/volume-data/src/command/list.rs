@@ -1,0 +1,137 @@
+//! `skiff volume list`, from what the controller has written on the PVCs.
+
+use anyhow::{Context as _, Result};
+use api_client::{Api, Context, ObjectKey};
+use api_machinery::table::since;
+use api_machinery::terminal::escape;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use kube::api::ListParams;
+use pod_rules::volume_status::{Protection, Status, status};
+
+use crate::protocol::describe_bytes;
+
+/// The namespaces to list.
+pub enum Scope<'a> {
+    All,
+    Only(&'a str),
+    /// All, unless the user may not read them.
+    AllOrElse(&'a str),
+}
+
+fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
+    let heading = [heading.map(str::to_owned)];
+    let lines = || heading.iter().chain(rows);
+    let widths: [usize; N] =
+        std::array::from_fn(|column| lines().map(|row| row[column].len()).max().unwrap_or(0));
+
+    for row in lines() {
+        let cells: Vec<String> =
+            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        println!("{}", escape(cells.join("   ").trim_end()));
+    }
+}
+
+fn describe_last_backup(status: &Status, now: Timestamp) -> String {
+    match (status.backups.last(), status.protection) {
+        (Some(backup), _) => format!("{} ago", since(backup.time, now)),
+        (None, Protection::Off) => "off".to_owned(),
+        (None, Protection::Excluded) => "excluded".to_owned(),
+        (None, Protection::Scheduled) => "none yet".to_owned(),
+    }
+}
+
+fn describe_state(status: &Status) -> String {
+    let mut notes = Vec::new();
+    notes.extend(
+        status.activity.as_ref().map(|activity| format!("{}: {}", activity.action.name(), activity.step)),
+    );
+    notes.extend(status.backup_failure.as_ref().map(|failure| format!("backup failed: {}", failure.message)));
+    if status.protection != Protection::Scheduled && !status.backups.is_empty() {
+        notes.push("no scheduled backups".to_owned());
+    }
+    match status.kept.len() {
+        0 => {}
+        1 => notes.push("1 kept copy".to_owned()),
+        count => notes.push(format!("{count} kept copies")),
+    }
+    notes.join("; ")
+}
+
+pub async fn volumes(context: &Context, scope: Scope<'_>) -> Result<()> {
+    let list = |api: Api<PersistentVolumeClaim>| async move { api.list(&ListParams::default()).await };
+    let in_namespace = |namespace| list(Api::namespaced(context.client.clone(), namespace));
+    let claims = match scope {
+        Scope::Only(namespace) => in_namespace(namespace).await?,
+        Scope::All | Scope::AllOrElse(_) => match (list(Api::all(context.client.clone())).await, scope) {
+            (Err(kube::Error::Api(refusal)), Scope::AllOrElse(namespace)) if refusal.code == 403 => {
+                in_namespace(namespace).await?
+            }
+            (listed, _) => listed?,
+        },
+    };
+
+    let now = context.clock.now();
+    let mut rows = Vec::new();
+    for claim in &claims.items {
+        let Some(status) = status(claim).filter(|status| !status.node.is_empty()) else { continue };
+        let ObjectKey { namespace, name } = ObjectKey::of(claim);
+        let claimed =
+            claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
+        rows.push([
+            namespace.to_string(),
+            name.to_string(),
+            status.node.clone(),
+            status.used_bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
+            claimed.map(|size| size.0.clone()).unwrap_or_default(),
+            describe_last_backup(&status, now),
+            describe_state(&status),
+        ]);
+    }
+
+    if rows.is_empty() {
+        eprintln!("No local-path volumes found.");
+    } else {
+        print_table(["NAMESPACE", "PVC", "NODE", "USED", "CLAIMED", "LAST BACKUP", "NOTES"], &rows);
+    }
+    Ok(())
+}
+
+pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
+    let status = status(claim)
+        .filter(|status| !status.node.is_empty())
+        .context("the PVC is not bound to a local-path volume")?;
+    let now = context.clock.now();
+
+    let rows: Vec<_> = (status.backups.iter().rev())
+        .map(|backup| {
+            [
+                backup.id.clone(),
+                backup.time.to_string(),
+                since(backup.time, now),
+                describe_bytes(backup.bytes),
+            ]
+        })
+        .collect();
+    if rows.is_empty() {
+        println!("backups: {}", describe_last_backup(&status, now));
+    } else {
+        print_table(["BACKUP", "TIME", "AGE", "SIZE"], &rows);
+    }
+
+    let mut notes: Vec<String> = status.kept.iter().map(|place| format!("kept copy: {place}")).collect();
+    notes.extend(status.backup_due.map(|due| format!("next backup: {due:.0}")));
+    notes.extend(
+        status
+            .backup_failure
+            .map(|failure| format!("backup failed {} ago: {}", since(failure.time, now), failure.message)),
+    );
+    notes.extend(
+        status.activity.map(|activity| format!("{} in progress: {}", activity.action.name(), activity.step)),
+    );
+    notes.extend(status.outcome.map(|outcome| format!("last request: {}", outcome.message)));
+    for note in notes {
+        println!("{}", escape(&note));
+    }
+    Ok(())
+}

@@ -1,0 +1,154 @@
+//! `skiff volume`. It needs rights only in the PVC's namespace, and the server does the work.
+
+mod list;
+mod request;
+
+use anyhow::{Result, bail};
+use api_client::Context;
+use api_machinery::names::is_dns1123_subdomain;
+use api_machinery::quantity::Quantity;
+use clap::{Args, Subcommand};
+use pod_rules::volume_status::{Action, Request};
+
+use self::request::Requester;
+
+const REQUEST_ID_LENGTH: usize = 12;
+
+/// The subcommands of `skiff volume`.
+#[derive(Subcommand)]
+pub enum VolumeCommand {
+    /// Show each volume's node, used and claimed size, and last backup; or the backups of one PVC
+    List {
+        /// List the backups and kept copies of this PVC
+        #[arg(value_parser = parse_name)]
+        pvc: Option<String>,
+        /// List all namespaces; the default if you may, and no namespace is given
+        #[arg(long, short = 'A', conflicts_with = "pvc")]
+        all_namespaces: bool,
+    },
+    /// Back up a volume now
+    Backup(Claim),
+    /// Bring back a backup; the volume's pods are restarted, and its files are kept beside it
+    Restore(RestoreFlags),
+    /// Move a volume to another node; its pods are stopped only for the last changes
+    Move(MoveFlags),
+    /// Remove the copies of a volume that restores have kept
+    Discard(Claim),
+    /// Stop a volume's backup, restore or move
+    Cancel(Claim),
+}
+
+/// The PVC of a subcommand.
+#[derive(Args)]
+pub struct Claim {
+    /// Name of the PVC
+    #[arg(value_parser = parse_name)]
+    pvc: String,
+}
+
+/// Overrides the checks before a restore or a move.
+#[derive(Args)]
+pub struct Force {
+    /// Go on although a pod has no controller or could not start on the node, or the disk seems too small
+    #[arg(long)]
+    force: bool,
+}
+
+/// Flags of `skiff volume move`.
+#[derive(Args)]
+pub struct MoveFlags {
+    #[command(flatten)]
+    claim: Claim,
+    /// The node that gets the volume
+    #[arg(long, value_parser = parse_name, value_name = "NODE")]
+    to: String,
+    #[command(flatten)]
+    force: Force,
+}
+
+/// Flags of `skiff volume restore`.
+#[derive(Args)]
+pub struct RestoreFlags {
+    #[command(flatten)]
+    claim: Claim,
+    /// ID of the backup, as `skiff volume list PVC` shows it; defaults to the latest
+    #[arg(long, value_parser = parse_name, value_name = "ID")]
+    backup: Option<String>,
+    /// Restore on this node instead of the volume's own, which may be dead
+    #[arg(long, value_parser = parse_name, value_name = "NODE")]
+    to: Option<String>,
+    /// Restore into a new PVC of this name, and leave the volume alone
+    #[arg(long = "as", visible_alias = "into", value_parser = parse_name, value_name = "NEW_PVC")]
+    new_claim: Option<String>,
+    /// Size of a PVC that is created, such as 10Gi; needed if the original has been deleted
+    #[arg(long, value_parser = parse_size)]
+    size: Option<String>,
+    /// StorageClass of a PVC that is created; defaults to the original's, or local-path
+    #[arg(long, value_parser = parse_name, value_name = "CLASS")]
+    storage_class: Option<String>,
+    /// Take the backup from a deleted namespace of the same name; only for administrators
+    #[arg(long, value_parser = parse_name, value_name = "UID")]
+    namespace_uid: Option<String>,
+    #[command(flatten)]
+    force: Force,
+}
+
+/// Also takes `pvc/NAME`, as kubectl prints it.
+fn parse_name(text: &str) -> Result<String> {
+    let name = text.strip_prefix("pvc/").or(text.strip_prefix("persistentvolumeclaim/")).unwrap_or(text);
+    match is_dns1123_subdomain(name).first() {
+        Some(problem) => bail!("{problem}"),
+        None => Ok(name.to_owned()),
+    }
+}
+
+fn parse_size(text: &str) -> Result<String> {
+    Quantity::parse(text)?;
+    Ok(text.to_owned())
+}
+
+/// Runs a subcommand in `namespace`, which the user has named or else is the kubeconfig's.
+pub async fn run(
+    command: VolumeCommand,
+    context: Context,
+    namespace: &str,
+    is_namespace_given: bool,
+) -> Result<()> {
+    let requester = Requester::new(&context, namespace);
+    let request = |action| Request {
+        id: context.entropy.suffix(REQUEST_ID_LENGTH),
+        action,
+        time: Some(context.clock.now()),
+        to: None,
+        backup: None,
+        from: None,
+        namespace_uid: None,
+        force: false,
+    };
+
+    match command {
+        VolumeCommand::List { pvc: Some(name), .. } => list::backups(&context, &requester.read(&name).await?),
+        VolumeCommand::List { all_namespaces: true, .. } => list::volumes(&context, list::Scope::All).await,
+        VolumeCommand::List { .. } if is_namespace_given => {
+            list::volumes(&context, list::Scope::Only(namespace)).await
+        }
+        VolumeCommand::List { .. } => list::volumes(&context, list::Scope::AllOrElse(namespace)).await,
+        VolumeCommand::Backup(claim) => requester.submit(&claim.pvc, request(Action::Backup)).await,
+        VolumeCommand::Discard(claim) => requester.submit(&claim.pvc, request(Action::Discard)).await,
+        VolumeCommand::Cancel(claim) => requester.cancel(&claim.pvc, request(Action::Cancel)).await,
+        VolumeCommand::Move(MoveFlags { claim, to, force }) => {
+            requester
+                .submit(&claim.pvc, Request { to: Some(to), force: force.force, ..request(Action::Move) })
+                .await
+        }
+        VolumeCommand::Restore(flags) => {
+            let RestoreFlags { claim, backup, to, new_claim, size, storage_class, namespace_uid, force } =
+                flags;
+            let request =
+                Request { to, backup, namespace_uid, force: force.force, ..request(Action::Restore) };
+            requester
+                .restore(&claim.pvc, request, request::NewClaim { name: new_claim, size, storage_class })
+                .await
+        }
+    }
+}

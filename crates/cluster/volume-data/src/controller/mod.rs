@@ -1,0 +1,337 @@
+//! The volume controller: runs the requested and the scheduled jobs of local-path volumes, and reports on their PVCs.
+//!
+//! Reads PVs, PVCs and Nodes, and is triggered by all of them. Writes PVs and the PVCs' annotations, and deletes the pods of a
+//! volume that it replaces. A volume has one job at a time, which outlasts the reconcile that starts it.
+
+mod backup;
+mod job;
+mod leftovers;
+mod metrics;
+mod plan;
+mod pods;
+mod record;
+mod relocate;
+mod session;
+mod slots;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use api_client::controller::{self, Next};
+use api_client::events::{EventType, Recorder, reference};
+use api_client::informer::{Change, Informer, Selection};
+use api_client::workqueue::WorkQueue;
+use api_client::{Api, Context, ObjectKey};
+use api_machinery::cron::Schedule;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use pod_rules::local_path::{NODE, is_local_path};
+use pod_rules::node_status::is_ready;
+use pod_rules::volume_record::Record;
+use pod_rules::volume_status::{self, Action, Outcome, REQUEST, Request, STATUS, Status};
+use pod_rules::volume_usage::USAGE;
+use pod_rules::volumes::{self, annotation};
+use serde_json::{Value, json};
+use small_code::SpawnBoxed as _;
+use transport::retry::Backoff;
+
+use self::job::{Environment, Job};
+use self::plan::Task;
+use self::slots::{Slots, Stop};
+use crate::repository::{self, Location};
+use crate::restic::{ResticSources, Side};
+
+/// Also the name of its Lease.
+pub const NAME: &str = "skiff-volume-controller";
+
+const WORKERS: usize = 2;
+/// How often a job's progress is reported, and a job that waits for its turn is tried.
+const BUSY_INTERVAL: Duration = Duration::from_secs(3);
+/// The longest wait for a backup that is due, since clocks are set and machines are suspended.
+const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
+const KEY_RETRY: Backoff = Backoff::from_millis(1000, 60_000);
+
+/// The validated flags of backups.
+#[derive(Clone)]
+pub struct BackupSettings {
+    pub(crate) location: Location,
+    pub(crate) schedule: Schedule,
+    /// restic's `--keep-PERIOD=COUNT`.
+    pub(crate) retention: Vec<(&'static str, u16)>,
+}
+
+/// Takes a snapshot of the cluster.
+pub type SnapshotHook = Arc<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>;
+
+/// What the controller needs from its server.
+#[derive(Clone)]
+pub struct Config {
+    /// `None` if volumes are only moved.
+    pub backups: Option<BackupSettings>,
+    /// For listing and pruning.
+    pub restic: ResticSources,
+    /// This server's name, for messages.
+    pub server: String,
+    /// Called once the backups' key is created, since no earlier snapshot could open them.
+    pub after_new_key: Option<SnapshotHook>,
+}
+
+struct Controller {
+    environment: Arc<Environment>,
+    claims: Informer<PersistentVolumeClaim>,
+    slots: Arc<Slots>,
+}
+
+/// Runs until shutdown. `context.client` must be the server's in-process client.
+pub async fn run(context: Context, config: Config) {
+    config.restic.clear_work_dirs(Side::Server);
+
+    let (tasks, shutdown, client) = (&context.tasks, &context.shutdown, &context.client);
+    let claims = Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+    let volumes = Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+    let nodes = Informer::start(tasks, shutdown.clone(), Api::all(client.clone()), Selection::default());
+
+    let queue = WorkQueue::with_max_backoff(Duration::from_secs(30));
+    let events = Recorder::new(&context, NAME, None);
+    let environment = Arc::new(Environment {
+        context: context.clone(),
+        config,
+        volumes,
+        nodes,
+        events,
+        outdated_requests: Default::default(),
+    });
+    let controller = Arc::new(Controller { environment, claims, slots: Slots::new(queue.clone()) });
+    controller.register_handlers(&queue);
+    let _metrics =
+        metrics::register(controller.environment.volumes.clone(), controller.environment.nodes.clone());
+
+    let running = async {
+        let Environment { volumes, nodes, .. } = &*controller.environment;
+        tokio::join!(controller.claims.synced(), volumes.synced(), nodes.synced());
+
+        controller.note_outdated_requests();
+
+        let reconciler = controller.clone();
+        controller::run(tasks, shutdown.clone(), "volume-data", queue, WORKERS, move |key: ObjectKey| {
+            let controller = reconciler.clone();
+            async move {
+                // Only a PV has no namespace.
+                if key.namespace.is_empty() {
+                    controller.reconcile_volume(&key).await
+                } else {
+                    controller.reconcile_claim(&key).await
+                }
+            }
+        });
+        ensure_key(&context, &controller.environment.config).await;
+        std::future::pending::<()>().await;
+    };
+    shutdown.run_until_cancelled(running).await;
+}
+
+async fn ensure_key(context: &Context, config: &Config) {
+    if config.backups.is_none() {
+        return;
+    }
+
+    let mut backoff = KEY_RETRY;
+    let is_new = loop {
+        match repository::create_key(context).await {
+            Ok(is_new) => break is_new,
+            Err(error) => tracing::warn!(%error, "failed to create the key of volume backups; retrying"),
+        }
+        backoff.wait().await;
+    };
+
+    if is_new
+        && let Some(take_snapshot) = &config.after_new_key
+        && let Err(error) = take_snapshot().await
+    {
+        let error = format!("{error:#}");
+        tracing::error!(
+            error,
+            "failed to take a snapshot with the new key of volume backups; run `skiff snapshot save`"
+        );
+    }
+}
+
+impl Controller {
+    fn register_handlers(&self, queue: &WorkQueue<ObjectKey>) {
+        let Environment { volumes, nodes, .. } = &*self.environment;
+
+        let keys = queue.clone();
+        volumes.on_change(move |change: Change<'_, PersistentVolume>| {
+            if is_local_path(change.latest()) {
+                keys.add(ObjectKey::of(&**change.latest()));
+            }
+        });
+
+        let keys = queue.clone();
+        self.claims.on_change(move |change: Change<'_, PersistentVolumeClaim>| {
+            let claim = change.latest();
+            if let Some(volume) = volumes::volume_name(claim) {
+                keys.add(ObjectKey::new("", volume));
+            }
+            if annotation(&claim.metadata, REQUEST).is_some() {
+                keys.add(ObjectKey::of(&**claim));
+            }
+        });
+
+        let by_node = volumes.index(|volume: &PersistentVolume| {
+            // A record that does not decode is reported by its volume's reconcile.
+            let record = Record::of(volume).unwrap_or_default();
+            record.nodes().chain(annotation(&volume.metadata, NODE)).map(str::to_owned).collect()
+        });
+        let keys = queue.clone();
+        nodes.on_change(move |change: Change<'_, Node>| {
+            if let (Some(old), Some(new)) = (change.old, change.new)
+                && is_ready(old) == is_ready(new)
+                && annotation(&old.metadata, USAGE) == annotation(&new.metadata, USAGE)
+            {
+                return;
+            }
+            for volume in by_node.get(change.latest().metadata.name.as_deref().unwrap_or_default()) {
+                keys.add(ObjectKey::of(&*volume));
+            }
+        });
+    }
+
+    fn note_outdated_requests(&self) {
+        let now = self.environment.context.clock.now();
+        for claim in self.claims.list() {
+            if let Some(Ok(request)) = annotation(&claim.metadata, REQUEST).map(Request::decode)
+                && plan::is_outdated(&request, now)
+            {
+                self.environment.outdated_requests.lock().push((ObjectKey::of(&*claim), request.id));
+            }
+        }
+    }
+
+    async fn reconcile_volume(&self, key: &ObjectKey) -> Result<Next> {
+        // A job ends only once the cache has its writes, so it is read first.
+        let running = self.slots.activity(&key.name);
+        let Some(volume) = self.environment.volumes.get(key).filter(|volume| is_local_path(volume)) else {
+            return Ok(Next::Done);
+        };
+        let claim = plan::claim_key(&volume).and_then(|key| self.claims.get(&key));
+        let claim = claim.filter(|claim| plan::is_claim_of(claim, &volume));
+
+        let record = Record::of(&volume)?;
+        let view = self.environment.view(&volume, &record, claim.as_deref());
+        let request = view.new_request();
+        let mut activity = running.clone().flatten();
+        match &request {
+            Some(Request { action: Action::Cancel, .. }) => self.slots.stop(&key.name, Stop::Cancelled),
+            Some(Request { action: Action::Restore | Action::Move, .. }) => {
+                self.slots.stop(&key.name, Stop::GivingWay)
+            }
+            None if claim.is_none() => self.slots.stop(&key.name, Stop::Cancelled),
+            _ => {}
+        }
+
+        let task = if running.is_none() { view.next_task(self.slots.may_clean(&key.name)) } else { None };
+        let is_busy = running.is_some() || task.is_some();
+        if let Some(task) = task {
+            activity = task.waiting();
+            self.start(
+                &key.name,
+                plan::claim_key(&volume).unwrap_or_else(|| key.clone()),
+                view.node_name(),
+                task,
+            );
+        }
+
+        if let Some(claim) = claim.as_deref().filter(|claim| volumes::is_bound(claim)) {
+            let is_pending = request.is_some_and(|request| request.action != Action::Cancel);
+            self.report(claim, &view.status(activity), is_pending).await?;
+        }
+
+        let until_due =
+            view.backup_due().map(|due| Duration::try_from(view.now.duration_until(due)).unwrap_or_default());
+        Ok(match until_due {
+            _ if is_busy => Next::After(BUSY_INTERVAL),
+            _ if view.has_cleaning() => Next::After(slots::CLEAN_INTERVAL),
+            Some(wait) => Next::After(wait.clamp(Duration::from_secs(1), CLOCK_INTERVAL)),
+            None => Next::Done,
+        })
+    }
+
+    /// Deals with the request of a PVC that has no local-path volume.
+    async fn reconcile_claim(&self, key: &ObjectKey) -> Result<Next> {
+        let Some(claim) = self.claims.get(key) else { return Ok(Next::Done) };
+        let Some(text) = annotation(&claim.metadata, REQUEST) else { return Ok(Next::Done) };
+        let request = match Request::decode(text) {
+            Ok(request) => request,
+            Err(error) => {
+                self.environment.events.event(
+                    &reference(&*claim),
+                    EventType::Warning,
+                    "InvalidVolumeRequest",
+                    error.to_string(),
+                );
+                self.annotate(&claim, json!({REQUEST: null})).await?;
+                return Ok(Next::Done);
+            }
+        };
+
+        let name = volumes::volume_name(&claim).unwrap_or_default();
+        let volume = self.environment.volumes.get(&ObjectKey::new("", name));
+        if volume.is_some_and(|volume| is_local_path(&volume) && plan::is_claim_of(&claim, &volume)) {
+            return Ok(Next::Done);
+        }
+
+        let is_for_new_volume = request.action == Action::Restore
+            && name == volume_status::restored_volume_name(&key.namespace, &key.name, &request.id);
+        let refusal = if is_for_new_volume {
+            match relocate::create_volume(&self.environment, &claim, &request).await? {
+                Ok(()) => return Ok(Next::Done),
+                Err(refusal) => refusal,
+            }
+        } else {
+            "the PVC is not bound to a local-path volume".to_owned()
+        };
+
+        let outcome = Outcome { request: request.id, succeeded: false, message: refusal };
+        let status = Status { version: volume_status::VERSION, outcome: Some(outcome), ..Status::default() };
+        self.report(&claim, &status, false).await?;
+        Ok(Next::Done)
+    }
+
+    /// Starts a job, unless it must wait for its turn.
+    fn start(&self, volume: &str, claim: ObjectKey, node: &str, task: Task) {
+        let Some(slot) = self.slots.take(volume, &claim.namespace, node, &task) else { return };
+
+        let context = &self.environment.context;
+        let job = Job { environment: self.environment.clone(), volume: volume.to_owned(), claim, slot };
+        context.tasks.spawn_isolated(context.shutdown.clone().run_until_cancelled_owned(job.run(task)));
+    }
+
+    /// Writes the status. The same write removes the request, unless that `is_pending`, so a client always sees one of them.
+    async fn report(&self, claim: &PersistentVolumeClaim, status: &Status, is_pending: bool) -> Result<()> {
+        let status = serde_json::to_string(status)?;
+        let has_old_request = !is_pending
+            && annotation(&claim.metadata, REQUEST).is_some_and(|text| Request::decode(text).is_ok());
+        if has_old_request {
+            self.annotate(claim, json!({STATUS: status, REQUEST: null})).await
+        } else if annotation(&claim.metadata, STATUS) != Some(&status) {
+            self.annotate(claim, json!({STATUS: status})).await
+        } else {
+            Ok(())
+        }
+    }
+
+    async fn annotate(&self, claim: &PersistentVolumeClaim, annotations: Value) -> Result<()> {
+        let key = ObjectKey::of(claim);
+        let patch = json!({"metadata": {"resourceVersion": claim.metadata.resource_version, "annotations": annotations}});
+        let claims =
+            Api::<PersistentVolumeClaim>::namespaced(self.environment.context.client.clone(), &key.namespace);
+
+        match claims.merge(&key.name, patch).await {
+            // The PVC's change brings another reconcile.
+            Err(error) if api_client::errors::is_outdated(&error) => Ok(()),
+            written => Ok(written.map(drop)?),
+        }
+    }
+}

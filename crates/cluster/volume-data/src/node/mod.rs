@@ -1,0 +1,281 @@
+//! A node's end of a session: fetches orders, checks each against the PV, and carries it out.
+//!
+//! Whoever may proxy to the kubelet can open a session. So an order only says what is next, and the PV's record decides whether
+//! and on which directory.
+
+mod backup;
+mod link;
+mod transfer;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_client::Api;
+use futures::future::BoxFuture;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use kubelet::volume_sessions::{NodeVolumes, SessionHandler};
+use offload::PathExt;
+use pod_rules::volume_record::{Fate, Leftover, Operation, Record, Sibling};
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
+use transport::stream::Stream;
+
+use self::link::Link;
+use crate::protocol::{Order, Reply, Step, blocking, describe_bytes, describe_error, place_of};
+use crate::restic::{ResticSources, Side};
+
+/// How long the kubelet may take to release a volume once its pods are gone from the API.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
+const RELEASE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Serves the volume controller's sessions in a kubelet.
+#[derive(Debug)]
+pub struct Sessions(ResticSources);
+
+impl Sessions {
+    /// Only the agent that holds the data directory's lock may call this.
+    pub fn new(restic: ResticSources) -> Sessions {
+        restic.clear_work_dirs(Side::Agent);
+        Sessions(restic)
+    }
+}
+
+impl SessionHandler for Sessions {
+    fn serve(&self, stream: Stream, volumes: NodeVolumes) -> BoxFuture<'static, ()> {
+        let restic = self.0.clone();
+        Box::pin(async move {
+            let serving = async {
+                let (link, connection) = Link::open(stream).await?;
+                let mut session = Session { link, volumes, restic, lock: None, sender: None, receiver: None };
+                tokio::select! {
+                    outcome = session.follow_orders() => outcome,
+                    outcome = connection => outcome,
+                }
+            };
+            // The controller ends a session by closing the connection.
+            if let Err(error) = serving.await {
+                tracing::debug!(error = describe_error(&error), "a volume session has ended");
+            }
+        })
+    }
+}
+
+struct Session {
+    link: Link,
+    volumes: NodeVolumes,
+    restic: ResticSources,
+    /// The PV's name and its lock. Blocking work shares that, since it may outlast the session.
+    lock: Option<(String, Arc<OwnedMutexGuard<()>>)>,
+    sender: Option<file_tree::Sender>,
+    receiver: Option<file_tree::Receiver>,
+}
+
+/// A PV as it is now.
+struct Volume {
+    name: String,
+    object: PersistentVolume,
+    record: Record,
+}
+
+impl Volume {
+    fn operation(&self, id: &str) -> Result<&Operation> {
+        let operation = self.record.operation.as_ref().filter(|operation| operation.id == id);
+        operation.with_context(|| format!("PersistentVolume {} has no such operation", self.name))
+    }
+
+    fn sibling(&self, kind: Sibling, path: &Path, operation: &str) -> PathBuf {
+        kind.path(&path.to_string_lossy(), &self.name, operation).into()
+    }
+}
+
+impl Session {
+    async fn follow_orders(&mut self) -> Result<()> {
+        let mut reply = None;
+        loop {
+            let order = self.link.next_order(reply).await?;
+            let outcome = Box::pin(self.carry_out(order)).await;
+            reply =
+                Some(outcome.unwrap_or_else(|error| Reply {
+                    error: Some(describe_error(&error)),
+                    ..Reply::default()
+                }));
+        }
+    }
+
+    async fn carry_out(&mut self, Order { volume, operation, step }: Order) -> Result<Reply> {
+        match &self.lock {
+            Some((locked, _)) => ensure!(*locked == volume, "a session is for one volume"),
+            None => self.lock = Some((volume.clone(), Arc::new(self.volumes.lock(&volume).await))),
+        }
+        let volume = self.read_volume(volume).await?;
+
+        match step {
+            Step::Backup { password, parent, max_pause } => {
+                let path = self.source(&volume, &operation).await?;
+                self.back_up(&volume, path, password, parent, max_pause).await
+            }
+            Step::Measure => {
+                let path = self.source(&volume, &operation).await?;
+                let survey = self.blocking(move || Ok(file_tree::survey(&path)?)).await?;
+                Ok(Reply { bytes: survey.bytes, ..Reply::default() })
+            }
+            Step::AwaitRelease => {
+                let path = PathBuf::from(place_of(&volume.object)?.path);
+                self.await_release(&volume, &path).await.map(|()| Reply::default())
+            }
+            Step::Send => self.send(self.source(&volume, &operation).await?).await,
+            Step::Prepare { bytes } => {
+                let incoming = self.incoming(&volume, &operation).await?;
+                self.prepare(volume, incoming, bytes).await
+            }
+            Step::Restore { password, snapshot, has_holes } => {
+                let incoming = self.incoming(&volume, &operation).await?;
+                self.restore(&volume, incoming, password, &snapshot, has_holes).await
+            }
+            Step::Receive => self.receive(self.incoming(&volume, &operation).await?).await,
+            Step::Activate => self.activate(volume, &operation).await,
+            Step::Clean(leftover) => self.clean(&volume, leftover).await,
+        }
+    }
+
+    async fn read_volume(&self, name: String) -> Result<Volume> {
+        let object = Api::<PersistentVolume>::all(self.volumes.context.client.clone()).get(&name).await?;
+        Ok(Volume { record: Record::of(&object)?, name, object })
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let lock = self.lock.clone();
+        blocking(move || {
+            let _held = lock;
+            work()
+        })
+        .await
+    }
+
+    /// The volume's directory, if that is on this node. One that is missing must never be copied as an empty one.
+    async fn source(&self, volume: &Volume, operation: &str) -> Result<PathBuf> {
+        volume.operation(operation)?;
+        let place = place_of(&volume.object)?;
+        ensure!(place.node == self.volumes.node_name, "the volume is on node {}", place.node);
+
+        self.volumes.check_disk(Path::new(&place.path)).await?;
+        offload::fs::canonicalize(&place.path)
+            .with_context(|| format!("cannot read the volume's directory {}", place.path))
+    }
+
+    /// Where the volume will be, if that is on this node.
+    async fn target(&self, volume: &Volume, operation: &str) -> Result<PathBuf> {
+        let target =
+            volume.operation(operation)?.target.as_ref().filter(|place| place.node == self.volumes.node_name);
+        let path = PathBuf::from(&target.context("the operation writes nothing on this node")?.path);
+
+        self.volumes.check_disk(&path).await?;
+        Ok(path)
+    }
+
+    async fn incoming(&self, volume: &Volume, operation: &str) -> Result<PathBuf> {
+        Ok(volume.sibling(Sibling::Incoming, &self.target(volume, operation).await?, operation))
+    }
+
+    async fn prepare(&self, volume: Volume, incoming: PathBuf, bytes: u64) -> Result<Reply> {
+        let volumes = self.volumes.clone();
+        self.blocking(move || {
+            volumes.create(&incoming)?;
+
+            // Pods are evicted from a node whose disk is nearly full.
+            let disk = host::system::disk(&incoming)?;
+            let margin = ((disk.total - disk.reserved) / 10).min(bytes);
+            ensure!(
+                disk.available >= bytes + margin,
+                "the copy needs {}, and the disk of {} has only {} free. Free some space, or pass --force to try anyway",
+                describe_bytes(bytes + margin),
+                incoming.parent().unwrap_or(&incoming).display(),
+                describe_bytes(disk.available)
+            );
+
+            volumes.enforce_size(&volume.object, &incoming)?;
+            Ok(Reply::default())
+        })
+        .await
+    }
+
+    /// The API does not show a pod that was deleted by force, although it may still be running.
+    async fn await_release(&self, volume: &Volume, path: &Path) -> Result<()> {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        while let Some(uid) = self.volumes.pods_using(&volume.name, path)?.first() {
+            ensure!(Instant::now() < deadline, "the pod with the UID {uid} still has the volume");
+            tokio::time::sleep(RELEASE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn activate(&self, volume: Volume, operation: &str) -> Result<Reply> {
+        let path = self.target(&volume, operation).await?;
+        self.await_release(&volume, &path).await?;
+
+        // The operation may have been undone during that wait.
+        let volume = self.read_volume(volume.name).await?;
+        ensure!(volume.operation(operation)?.is_switching, "the new copy is not complete");
+
+        let incoming = volume.sibling(Sibling::Incoming, &path, operation);
+        let replaced = volume.sibling(Sibling::Replaced, &path, operation);
+        let volumes = self.volumes.clone();
+        self.blocking(move || {
+            let has_kept = path.lstat().is_ok();
+            if has_kept {
+                // An incoming directory is removed after a crash, so the old files must never have that name.
+                volumes.rename(&incoming, &replaced)?;
+                volumes.exchange(&replaced, &path)?;
+            } else {
+                volumes.rename(&incoming, &path)?;
+            }
+            Ok(Reply { has_kept, ..Reply::default() })
+        })
+        .await
+    }
+
+    async fn clean(&self, volume: &Volume, leftover: Leftover) -> Result<Reply> {
+        let is_ordered =
+            volume.record.leftovers.contains(&leftover) && leftover.place.node == self.volumes.node_name;
+        if !is_ordered || leftover.place == place_of(&volume.object)? {
+            bail!("PersistentVolume {} does not give up {}", volume.name, leftover.place.path);
+        }
+
+        let path = PathBuf::from(&leftover.place.path);
+        self.volumes.check_disk(&path).await?;
+        // On a node that returns, the volume's last pod may still be stopping.
+        if matches!(leftover.fate, Fate::SetAside | Fate::RemoveIfUnchanged(_))
+            && path.is_present()
+            && place_of(&volume.object)?.node != leftover.place.node
+        {
+            self.await_release(volume, &path).await?;
+        }
+
+        let replaced = volume.sibling(Sibling::Replaced, &path, &leftover.operation);
+        let volumes = self.volumes.clone();
+        self.blocking(move || {
+            let is_removed = match &leftover.fate {
+                Fate::Remove => true,
+                Fate::RemoveIfUnchanged(copied) => {
+                    path.is_present()
+                        && file_tree::survey(&offload::fs::canonicalize(&path)?)?.fingerprint == *copied
+                }
+                Fate::SetAside | Fate::Keep => false,
+            };
+
+            // If nodes share a file system, the new node has set the directory aside, and this one is its successor.
+            if is_removed {
+                volumes.remove(&path)?;
+            } else if path.is_present() && !replaced.is_present() {
+                volumes.rename(&path, &replaced)?;
+            }
+            Ok(Reply { has_kept: !is_removed && replaced.is_present(), ..Reply::default() })
+        })
+        .await
+    }
+}

@@ -1,0 +1,153 @@
+//! A session between the controller and a node.
+//!
+//! The controller upgrades a request to the kubelet, and the node then speaks HTTP/2 on that connection as the client. It fetches
+//! its orders one by one. Whatever it is doing stops when the connection is lost.
+
+use std::io;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, anyhow};
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use http_body_util::{BodyExt as _, Full, Limited, StreamBody};
+use http_connection::Body;
+use hyper::body::{Frame, Incoming};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolume;
+use pod_rules::local_path::NODE;
+use pod_rules::volume_record::{Leftover, Place};
+use pod_rules::volumes::annotation;
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+/// Takes the [`Reply`] to the previous order, and responds with the next [`Order`] once there is one.
+pub const NEXT: &str = "/next";
+/// One pass of a move: the source puts it, and the target gets it.
+pub const PASS: &str = "/pass";
+/// The prefix of restic's requests.
+pub const REPOSITORY: &str = "/repository";
+
+/// A lost peer is noticed within the sum of these.
+pub const PING_INTERVAL: Duration = Duration::from_secs(10);
+pub const PING_TIMEOUT: Duration = Duration::from_secs(30);
+/// The data in flight of a stream. The connection has room for all of restic's and the request for the next order.
+pub const STREAM_BYTES: u32 = 2 << 20;
+pub const CONNECTION_BYTES: u32 = 8 * STREAM_BYTES;
+pub const FRAME_BYTES: u32 = 256 << 10;
+/// The limit on an order and on a reply.
+pub const MAX_MESSAGE_BYTES: usize = 16 << 10;
+/// The limit on an error's text, which ends up in annotations and events.
+const MAX_ERROR_CHARACTERS: usize = 900;
+
+/// It names no path: the node takes those from the PV.
+#[derive(Serialize, Deserialize)]
+pub struct Order {
+    pub volume: String,
+    /// The ID of the operation in the PV's record.
+    pub operation: String,
+    pub step: Step,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Step {
+    /// Back the volume up. The snapshot that restic saves last is of one instant.
+    Backup { password: String, parent: Option<Parent>, max_pause: Duration },
+    /// Report what the volume holds.
+    Measure,
+    /// Create the directory of the new copy, if its disk has room for this much.
+    Prepare { bytes: u64 },
+    /// Fill that directory from a snapshot.
+    Restore { password: String, snapshot: String, has_holes: bool },
+    /// Wait until no pod has the volume.
+    AwaitRelease,
+    /// Send what has changed since the previous pass.
+    Send,
+    /// Apply a pass to the new copy, and read it back.
+    Receive,
+    /// Give the new copy the volume's name, and keep any directory that had it.
+    Activate,
+    /// Rename or remove a directory.
+    Clean(Leftover),
+}
+
+/// The snapshot with which restic compares the files.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Parent {
+    pub id: String,
+    pub time: Timestamp,
+}
+
+/// Each step sets the fields that it has a result for.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Reply {
+    pub error: Option<String>,
+    /// What the volume holds.
+    pub bytes: u64,
+    /// Of a tree's contents and metadata.
+    pub digest: String,
+    /// Of the source's inodes and change times.
+    pub fingerprint: String,
+    /// How long pods were paused.
+    pub paused: Option<Duration>,
+    /// Whether a directory was set aside.
+    pub has_kept: bool,
+}
+
+/// Where a local-path PV says that its files are.
+pub fn place_of(volume: &PersistentVolume) -> Result<Place> {
+    let spec = volume.spec.as_ref();
+    let local = spec.and_then(|spec| spec.local.as_ref()).map(|source| &source.path);
+    let host_path = spec.and_then(|spec| spec.host_path.as_ref()).map(|source| &source.path);
+    let path = local.or(host_path).context("the PersistentVolume is not a directory of a node")?;
+
+    let node = annotation(&volume.metadata, NODE)
+        .with_context(|| format!("the PersistentVolume lacks the annotation {NODE} with its node's name"))?;
+    Ok(Place { node: node.to_owned(), path: path.trim_end_matches('/').to_owned() })
+}
+
+/// An error with its causes, as one bounded line.
+pub fn describe_error(error: &anyhow::Error) -> String {
+    let text = format!("{error:#}");
+    let line = text.chars().map(|letter| if letter.is_control() { ' ' } else { letter });
+    line.take(MAX_ERROR_CHARACTERS).collect()
+}
+
+/// Such as `1.5 GiB`.
+pub fn describe_bytes(bytes: u64) -> String {
+    let mut amount = bytes as f64 / 1024.0;
+    for unit in ["KiB", "MiB", "GiB"] {
+        if amount < 1024.0 {
+            return format!("{amount:.1} {unit}");
+        }
+        amount /= 1024.0;
+    }
+    format!("{amount:.1} TiB")
+}
+
+/// Runs blocking work on a thread of its own.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    small_code::spawn_blocking(work).await?
+}
+
+pub fn full(bytes: impl Into<Bytes>) -> Body {
+    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+}
+
+/// A body that ends with the channel.
+pub fn streamed(mut pieces: mpsc::Receiver<Bytes>) -> Body {
+    let frames = futures::stream::poll_fn(move |context| {
+        pieces.poll_recv(context).map(|piece| piece.map(|piece| io::Result::Ok(Frame::data(piece))))
+    });
+    StreamBody::new(frames).boxed_unsync()
+}
+
+pub fn respond(status: StatusCode, body: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(full(body));
+    *response.status_mut() = status;
+    response
+}
+
+pub async fn read_body(body: Incoming, limit: usize) -> Result<Bytes> {
+    Ok(Limited::new(body, limit).collect().await.map_err(|error| anyhow!(error))?.to_bytes())
+}

@@ -38,6 +38,7 @@ declare -A tests_of_part=(
     operations::stalls::
     operations::supervision::a_hung_agent
     operations::supervision::parts_that_keep_failing
+    operations::volumes::faults::
     setup::local_cluster::a_cluster_under_tmp
   "
 
@@ -56,6 +57,7 @@ declare -A tests_of_part=(
     operations::renewal::
     operations::servers::three_servers_are_one
     operations::snapshots::a_snapshot_moves_through_s3
+    operations::volumes::repositories::
     setup::cluster_upgrade::every_failure
     setup::cluster_upgrade::self_test::
     setup::cluster_upgrade::under_load::
@@ -88,9 +90,11 @@ declare -A tests_of_part=(
     node::registries::registries_drop_ins_and_archives_on_containerd
     node::running_pods::pods_live_the_same_way_on_containerd_2
     node::standard_paths::another_kubelets_paths
+    operations::supervision::deleted_directories_come_back_on_containerd
     node::standard_paths::cni_add_ons_work_on_containerd
     node::storage::fs_group
     operations::failures::components::
+    operations::volumes::databases::databases_on_a_file_system
     setup::components::components_elect
     setup::default_images::only_what
     setup::fetched_programs::a_member

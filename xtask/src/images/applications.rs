@@ -38,7 +38,7 @@ pub(super) const IMAGES: &[Image] = &[
             "libicu72", "libidn2-0", "libk5crypto3", "libkeyutils1", "libkrb5-3", "libkrb5support0", "libldap-2.5-0",
             "liblz4-1", "liblzma5", "libnettle8", "libp11-kit0", "libpam0g", "libpq5", "libreadline8", "libsasl2-2",
             "libssl3", "libstdc++6", "libsystemd0", "libtasn1-6", "libtinfo6", "libunistring2", "libxml2", "libzstd1",
-            "zlib1g",
+            "libsqlite3-0", "zlib1g",
             // They have the copyright files of some of the above.
             "gcc-12-base",
         ],

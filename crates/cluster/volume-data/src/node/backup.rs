@@ -226,7 +226,7 @@ impl Backup<'_> {
             let baseline = Arc::new(self.on_volume(Baseline::take).await?);
             let started = Instant::now();
             let complete = self.save(&self.path, baseline.survey(), &[]).await?;
-            let is_quick = started.elapsed() < self.max_pause / 5;
+            let is_quick = started.elapsed() < self.max_pause / 2;
 
             let compared = baseline.clone();
             if self.on_volume(move |path| compared.is_unchanged(path)).await? {

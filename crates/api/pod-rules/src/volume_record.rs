@@ -28,6 +28,9 @@ pub struct Record {
     /// The newest backups in the repository, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<Backup>,
+    /// Whether the repository has been searched for the backups of an earlier PVC of this name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_searched: bool,
     /// When the latest backup of this PV succeeded, by the server's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backed_up: Option<Timestamp>,
@@ -46,6 +49,7 @@ impl Default for Record {
             operation: None,
             leftovers: Vec::new(),
             backups: Vec::new(),
+            has_searched: false,
             backed_up: None,
             backup_failure: None,
             outcome: None,

@@ -178,6 +178,9 @@ pub struct Backup {
     pub time: Timestamp,
     /// What the volume held.
     pub bytes: u64,
+    /// Whether it was taken of another PV, which an earlier PVC of this name had.
+    #[serde(default, rename = "ofEarlierVolume", skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_earlier_volume: bool,
 }
 
 /// A failed attempt. The message may contain the names of a user's files.

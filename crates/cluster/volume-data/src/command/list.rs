@@ -33,7 +33,7 @@ fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
 }
 
 fn describe_last_backup(status: &Status, now: Timestamp) -> String {
-    match (status.backups.last(), status.protection) {
+    match (status.backups.iter().rfind(|backup| !backup.is_of_earlier_volume), status.protection) {
         (Some(backup), _) => format!("{} ago", since(backup.time, now)),
         (None, Protection::Off) => "off".to_owned(),
         (None, Protection::Excluded) => "excluded".to_owned(),
@@ -49,6 +49,9 @@ fn describe_state(status: &Status) -> String {
     notes.extend(status.backup_failure.as_ref().map(|failure| format!("backup failed: {}", failure.message)));
     if status.protection != Protection::Scheduled && !status.backups.is_empty() {
         notes.push("no scheduled backups".to_owned());
+    }
+    if status.backups.last().is_some_and(|backup| backup.is_of_earlier_volume) {
+        notes.push("has backups of an earlier volume".to_owned());
     }
     match status.kept.len() {
         0 => {}
@@ -110,13 +113,14 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
                 backup.time.to_string(),
                 since(backup.time, now),
                 describe_bytes(backup.bytes),
+                if backup.is_of_earlier_volume { "of an earlier volume" } else { "" }.to_owned(),
             ]
         })
         .collect();
     if rows.is_empty() {
         println!("backups: {}", describe_last_backup(&status, now));
     } else {
-        print_table(["BACKUP", "TIME", "AGE", "SIZE"], &rows);
+        print_table(["BACKUP", "TIME", "AGE", "SIZE", "NOTES"], &rows);
     }
 
     let mut notes: Vec<String> = status.kept.iter().map(|place| format!("kept copy: {place}")).collect();

@@ -49,7 +49,7 @@ pub struct Claim {
 /// Overrides the checks before a restore or a move.
 #[derive(Args)]
 pub struct Force {
-    /// Go on although a pod has no controller or could not start on the node, or the disk seems too small
+    /// Go on although a pod has no controller, is a Job's or could not start on the node, or the disk seems too small
     #[arg(long)]
     force: bool,
 }

@@ -12,8 +12,9 @@ use crate::repository::{Access, ClaimRepository, Maintenance, Snapshot};
 /// The most backups that the annotations list. Older ones can still be restored.
 const MAX_LISTED: usize = 50;
 
-pub fn newest_backups(snapshots: &[Snapshot]) -> Vec<Backup> {
-    snapshots[snapshots.len().saturating_sub(MAX_LISTED)..].iter().map(Snapshot::to_backup).collect()
+fn newest_backups(snapshots: &[Snapshot], volume: &str) -> Vec<Backup> {
+    let newest = &snapshots[snapshots.len().saturating_sub(MAX_LISTED)..];
+    newest.iter().map(|snapshot| snapshot.to_backup(volume)).collect()
 }
 
 impl Job {
@@ -71,7 +72,7 @@ impl Job {
         let saved = snapshots.iter().find(|snapshot| snapshot.id == id);
         let saved = saved
             .context("the new backup is not among those that are kept; check the clock of the volume's node")?
-            .to_backup();
+            .to_backup(&self.volume);
 
         let mut message = format!("saved backup {} of {}", saved.id, describe_bytes(saved.bytes));
         if let Some(paused) = paused {
@@ -88,7 +89,7 @@ impl Job {
         self.update(&|_, record| {
             own_operation(record, &operation.id)?;
             record.operation = None;
-            record.backups = newest_backups(&snapshots);
+            record.backups = newest_backups(&snapshots, &self.volume);
             record.backed_up = Some(time);
             record.backup_failure.clone_from(&failure);
             if !request.is_empty() {
@@ -101,8 +102,31 @@ impl Job {
         Ok(message)
     }
 
+    /// Lists on a new volume the backups that a deleted PVC of its name has left. After a failure, the first backup does so.
+    pub async fn search_backups(&self) -> Result<()> {
+        let searching = async {
+            let repository = self.open_repository(&self.claim.name, None, false).await?;
+            if !repository.is_created().await? {
+                return Ok(Vec::new());
+            }
+            self.start_maintenance(&repository).await?.list().await
+        };
+        let snapshots = searching.await.unwrap_or_else(|error| {
+            tracing::info!(claim = %self.claim, error = describe_error(&error), "found no earlier backups");
+            Vec::new()
+        });
+
+        self.update(&|_, record| {
+            record.backups = newest_backups(&snapshots, &self.volume);
+            record.has_searched = true;
+            Ok(())
+        })
+        .await
+        .map(drop)
+    }
+
     pub async fn record_backups(&self, objects: &Objects, snapshots: &[Snapshot]) -> Result<()> {
-        let backups = newest_backups(snapshots);
+        let backups = newest_backups(snapshots, &self.volume);
         if backups != objects.record.backups {
             self.update(&|_, record| {
                 record.backups.clone_from(&backups);

@@ -133,9 +133,13 @@ impl Job {
 
         let (request, action) = match &task {
             Task::Clean => return self.clean().await.map(drop),
+            Task::SearchBackups => return self.search_backups().boxed().await,
             Task::Undo => {
                 let operation = record.operation.context("no operation to undo")?;
-                let error = anyhow!("interrupted by a restart of the server");
+                let error = anyhow!(
+                    "interrupted by a restart of the server; the volume is still on node {}",
+                    place_of(&volume)?.node
+                );
                 return self
                     .record_failure(&operation.request, operation.action, &error, claim.as_ref())
                     .await;

@@ -79,7 +79,11 @@ impl Job {
             .await?;
 
         if let Some(Leftover { place, .. }) = self.clean().await?.first() {
-            bail!("node {} has not given up {} yet; it is asked again until it does", place.node, place.path);
+            bail!(
+                "not every copy is removed: node {} has not given up {} yet. Try again when it is ready",
+                place.node,
+                place.path
+            );
         }
 
         let removed: Vec<String> = record
@@ -88,7 +92,7 @@ impl Job {
             .map(|leftover| format!("{}:{}", leftover.place.node, leftover.place.path))
             .collect();
         let message = if removed.is_empty() {
-            "no copy is kept".to_owned()
+            "no copy is kept on a node that exists".to_owned()
         } else {
             format!("removed {}", removed.join(", "))
         };

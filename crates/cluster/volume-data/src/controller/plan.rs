@@ -33,6 +33,8 @@ pub enum Task {
     Request(Request),
     ScheduledBackup,
     Clean,
+    /// The volume is new, but its PVC's name may have backups.
+    SearchBackups,
 }
 
 impl Task {
@@ -120,7 +122,13 @@ impl View<'_> {
         if may_clean && self.has_cleaning() {
             return Some(Task::Clean);
         }
-        self.backup_due().is_some_and(|due| due <= self.now).then_some(Task::ScheduledBackup)
+        if self.backup_due().is_some_and(|due| due <= self.now) {
+            return Some(Task::ScheduledBackup);
+        }
+
+        let may_have_backups = self.schedule.is_some() && self.claim.is_some_and(volumes::is_bound);
+        (may_have_backups && self.record.backups.is_empty() && !self.record.has_searched)
+            .then_some(Task::SearchBackups)
     }
 
     fn protection(&self) -> Protection {

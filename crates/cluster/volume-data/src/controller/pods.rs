@@ -34,6 +34,10 @@ fn has_controller(pod: &Pod) -> bool {
     pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
 }
 
+fn is_of_job(pod: &Pod) -> bool {
+    pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job")
+}
+
 /// A pod that waits for the volume's missing data gets it without being replaced, if that comes to its node.
 fn can_stay(pod: &Pod, claim: &PersistentVolumeClaim, target: &str) -> bool {
     node_name(pod) == target && phase(pod) == "Pending" && reported_loss(claim).is_some()
@@ -47,6 +51,11 @@ fn check_pod(pod: &Pod, objects: &Objects, target: &Node) -> Result<()> {
     ensure!(
         has_controller(pod) || !is_stopped || is_doomed,
         "pod {} would be deleted, and has no controller to create it again",
+        name(pod)
+    );
+    ensure!(
+        !is_of_job(pod) || !is_stopped || is_doomed,
+        "pod {} would be deleted, which its Job counts as a failure",
         name(pod)
     );
 

@@ -121,7 +121,7 @@ fn choose_snapshot<'a>(snapshots: &'a [Snapshot], wanted: Option<&str>, claim: &
     match snapshots.iter().filter(|snapshot| snapshot.id.starts_with(id)).collect::<Vec<_>>()[..] {
         [only] => Ok(only),
         [] => {
-            let backups = snapshots.iter().rev().map(Snapshot::to_backup);
+            let backups = snapshots.iter().rev().map(|snapshot| snapshot.to_backup(""));
             let known: Vec<String> =
                 backups.map(|backup| format!("{} ({})", backup.id, backup.time)).collect();
             bail!("PVC {claim} has no backup {id}, but {}", known.join(", "))
@@ -226,7 +226,7 @@ impl Job {
             self.record_backups(objects, &snapshots).await?;
         }
         let snapshot = choose_snapshot(&snapshots, request.backup.as_deref(), source)?;
-        let backup = snapshot.to_backup();
+        let backup = snapshot.to_backup(&self.volume);
 
         let mut session = self.open_session(&target.node, &operation.id).await?;
         self.begin(operation, &objects.place).await?;

@@ -90,7 +90,7 @@ impl Slots {
             Task::ScheduledBackup => {
                 peers().count() < MAX_SCHEDULED && peers().all(|other| other.node != node)
             }
-            Task::Undo | Task::Clean => peers().count() < MAX_REPAIRS,
+            Task::Undo | Task::Clean | Task::SearchBackups => peers().count() < MAX_REPAIRS,
         };
         if !has_turn || state.running.contains_key(volume) {
             return None;
@@ -118,7 +118,7 @@ impl Slots {
         let (request, action) = match &running.task {
             Task::Request(request) => (request.id.clone(), request.action),
             Task::ScheduledBackup => (String::new(), Action::Backup),
-            Task::Undo | Task::Clean => return Some(None),
+            Task::Undo | Task::Clean | Task::SearchBackups => return Some(None),
         };
 
         // Nobody waits for a scheduled backup.

@@ -94,8 +94,9 @@ impl Repository {
             .with_context(|| format!("the Secret {SECRET_NAMESPACE}/{SECRET} has no field {SECRET_FIELD}"))?;
 
         let name = location.name();
-        let was_used = annotation(&secret.metadata, USED_LOCATION) == Some(&name);
-        let check = MarkerCheck { key_id: key_id(&key), server: server.to_owned(), was_used, may_create };
+        let used_at = annotation(&secret.metadata, USED_LOCATION).map(str::to_owned);
+        let was_used = used_at.as_ref() == Some(&name);
+        let check = MarkerCheck { key_id: key_id(&key), server: server.to_owned(), used_at, may_create };
         let location = location.clone();
         let store = blocking(move || check.open(&location)).await?;
 
@@ -126,8 +127,8 @@ fn key_id(key: &str) -> String {
 struct MarkerCheck {
     key_id: String,
     server: String,
-    /// Whether the cluster has seen its marker at this location.
-    was_used: bool,
+    /// Where the cluster has last seen its marker.
+    used_at: Option<String>,
     may_create: bool,
 }
 
@@ -155,14 +156,23 @@ impl MarkerCheck {
     }
 
     fn create(&self, store: &Store, name: &str) -> Result<()> {
-        if self.was_used {
+        if let Some(used_at) = &self.used_at {
+            let remedy = if used_at == name {
+                "Mount its disk; several servers must share the directory".to_owned()
+            } else {
+                format!("The backups are at {used_at}; correct --volume-backup-repository, or copy them")
+            };
             bail!(
-                "server {} does not find the repository at {name}. Mount its disk; several servers must share the directory. To \
-                 start an empty one, run: kubectl annotate secret {SECRET} -n {SECRET_NAMESPACE} {USED_LOCATION}-",
+                "server {} does not find the repository at {name}. {remedy}. To start an empty one, run: kubectl annotate \
+                 secret {SECRET} -n {SECRET_NAMESPACE} {USED_LOCATION}-",
                 self.server
             );
         }
-        ensure!(self.may_create, "server {} finds no repository at {name}", self.server);
+        ensure!(
+            self.may_create,
+            "server {} finds no repository at {name}; the first backup creates it",
+            self.server
+        );
 
         store.create()?;
         store.write(MARKER, json!({"version": MARKER_VERSION, "keyId": self.key_id}).to_string().into())
@@ -174,7 +184,8 @@ mod tests {
     use super::*;
 
     fn open(directory: &std::path::Path, key: &str, was_used: bool) -> Result<Store> {
-        let check = MarkerCheck { key_id: key_id(key), server: "a".to_owned(), was_used, may_create: true };
+        let used_at = was_used.then(|| "/mnt/backup".to_owned());
+        let check = MarkerCheck { key_id: key_id(key), server: "a".to_owned(), used_at, may_create: true };
         check.open(&Location::Directory(directory.to_owned()))
     }
 

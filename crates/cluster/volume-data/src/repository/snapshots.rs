@@ -39,12 +39,14 @@ impl Snapshot {
         self.tags.iter().flatten().any(|tag| tag == HOLES_TAG)
     }
 
-    pub fn to_backup(&self) -> Backup {
-        let bytes = self.tags.iter().flatten().find_map(|tag| tag.strip_prefix("bytes=")?.parse().ok());
+    /// As the PV `volume` lists it.
+    pub fn to_backup(&self, volume: &str) -> Backup {
+        let tag = |prefix: &str| self.tags.iter().flatten().find_map(|tag| tag.strip_prefix(prefix));
         Backup {
             id: self.id.chars().take(SHORT_ID_LENGTH).collect(),
             time: Timestamp::from_second(self.time.as_second()).unwrap_or(self.time),
-            bytes: bytes.unwrap_or(0),
+            bytes: tag("bytes=").and_then(|bytes| bytes.parse().ok()).unwrap_or(0),
+            is_of_earlier_volume: tag("volume=").is_some_and(|name| name != volume),
         }
     }
 }
@@ -54,7 +56,7 @@ impl ClaimRepository {
         Gateway::new(self.store.clone(), self.directory.clone(), access, data_dir, progress)
     }
 
-    async fn is_created(&self) -> Result<bool> {
+    pub async fn is_created(&self) -> Result<bool> {
         let ClaimRepository { store, directory, .. } = self.clone();
         blocking(move || {
             if store.size(&format!("{directory}/config"))?.is_some() {

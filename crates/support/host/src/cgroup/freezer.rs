@@ -18,7 +18,11 @@ pub struct Freezer {
 impl Freezer {
     /// Finds it in the mount table.
     pub fn detect() -> io::Result<Self> {
-        Self::from_table(&mount::table()?).ok_or_else(|| io::Error::other("no cgroup freezer is mounted"))
+        Self::from_table(&mount::table()?).ok_or_else(|| {
+            io::Error::other(
+                "pods cannot be paused without a cgroup freezer; use cgroup v2, or stop them first",
+            )
+        })
     }
 
     /// That of the cgroup v2 hierarchy at `root`.

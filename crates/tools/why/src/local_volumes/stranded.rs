@@ -1,4 +1,4 @@
-//! Volumes on a node that is cordoned, unreachable or deleted. Their pods can run nowhere else.
+//! Volumes on a node that is cordoned, unreachable or deleted, or on several nodes. Their pods can run nowhere.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use pod_rules::volume_status::{self, Action, Status};
@@ -23,7 +23,36 @@ pub fn pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
             causes.push(cause.about(label(claim)));
         }
     }
-    causes
+
+    if is_waiting && causes.is_empty() { scattered_causes(snapshot, pod) } else { causes }
+}
+
+/// The PVCs that are not on the node which has most of a pod's data.
+fn scattered_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
+    let mut placed = Vec::new();
+    for used in volumes::pvcs_of(pod).iter().take(MAX_PARTS) {
+        let claim = pvc_named(snapshot, &used.claim);
+        placed.extend(claim.and_then(|claim| Some((claim, volume_status::status(claim)?))));
+    }
+    placed.retain(|(_, status)| !status.node.is_empty());
+    let Some((largest, home)) = placed.iter().max_by_key(|(_, status)| status.used_bytes) else {
+        return Vec::new();
+    };
+
+    let elsewhere = placed.iter().filter(|(_, status)| status.node != home.node);
+    let explain = |(claim, status): &(&PersistentVolumeClaim, Status)| {
+        let what = text!(
+            "its data is on node {}, but that of PVC {} on node {}",
+            status.node,
+            name(largest),
+            home.node
+        );
+        let cause = Cause::new(what)
+            .fix("Move the pod's volumes to one node.")
+            .command(Effect::MayFix, command(Action::Move, claim).option("--to", &home.node));
+        Cause { is_stranded_volume: true, ..cause }.about(label(claim))
+    };
+    elsewhere.map(explain).collect()
 }
 
 pub fn claim_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Option<Cause> {

@@ -321,3 +321,18 @@ async fn a_drain_that_is_stuck_on_a_volume_names_a_node_that_fits_the_pod() {
     let text = why(&api(photos(json!({})), &objects[1..]), "shop", "pvc/photos").await;
     assert_eq!(text, "PersistentVolumeClaim shop/photos is bound.\n", "no pod waits for it");
 }
+
+#[tokio::test]
+async fn a_pod_whose_volumes_are_on_two_nodes_is_told_to_move_the_smaller() {
+    let on_b = photos(json!({"usedBytes": 2 * MIB})).map(|object| {
+        let text = object.to_string().replace("photos", "videos").replace(r#"\"a\""#, r#"\"b\""#);
+        serde_json::from_str::<Value>(&text.replace(r#"["a"]"#, r#"["b"]"#)).expect("JSON")
+    });
+    let mut pod = gallery();
+    let videos = json!({"name": "videos", "persistentVolumeClaim": {"claimName": "videos"}});
+    pod["spec"]["volumes"].as_array_mut().expect("volumes").push(videos);
+    let objects = [&[pod, node("a"), node("b")], &on_b[..]].concat();
+
+    let text = why(&api(photos(json!({"usedBytes": MIB})), &objects), "shop", "pod/gallery").await;
+    assert_says(&text, &["but that of PVC videos on node b", ": skiff volume move photos -n shop --to b\n"]);
+}

@@ -20,6 +20,8 @@ struct Case {
 
 impl Case {
     fn new() -> Case {
+        let mut record = Record::default();
+        record.has_searched = true;
         let annotations = json!({NODE: "a", volumes::PROVISIONED_BY: pod_rules::local_path::PROVISIONER});
         Case {
             volume: json!({
@@ -30,7 +32,7 @@ impl Case {
                 "metadata": {"uid": "1", "annotations": {"pv.kubernetes.io/bind-completed": "yes"}},
                 "spec": {"volumeName": "pvc-1"},
             })),
-            record: Record::default(),
+            record,
             nodes: vec![("a", true)],
         }
     }

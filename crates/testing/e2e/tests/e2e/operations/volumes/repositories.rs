@@ -93,6 +93,18 @@ fn a_full_or_lost_repository_and_a_full_disk_fail_cleanly() {
     let (_, remedy) = refusal.split_once("run: ").expect("a command");
     server.run(&format!("skiff {}", remedy.lines().next().expect("a line")));
     server.volume("backup db");
+
+    // A PVC that is created again shows what its name has in the repository. Its Job is not failed by a restore.
+    server.run("skiff kubectl delete -n shop deployment/db pvc/db");
+    let job = deployment("db", COUNTER)
+        .replace("apps/v1", "batch/v1")
+        .replace("Deployment", "Job")
+        .replace("selector:", "manualSelector: true, selector:")
+        .replace("containers:", "restartPolicy: Never, containers:");
+    server.create(&[claim("db"), job]);
+    server.wait_for("skiff volume list db -n shop", "of an earlier volume");
+    server.wait_for("skiff kubectl get pods -n shop", "Running");
+    server.assert_refused("restore db", "its Job counts as a failure");
 }
 
 #[test]

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use api_machinery::value_ext::ValueExt;
+use host::ip_family::IpFamily;
+use host::iptables::{Backend, Iptables};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use serde_json::Value;
 
@@ -64,7 +66,8 @@ pub async fn check(setup: &Setup, traffic: Traffic) -> Vec<Finding> {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
 
-    let (iptables, nftables) = tokio::join!(run_listing("iptables-save", &["-t", "filter"]), read_nftables());
+    let iptables = Iptables { backend: Backend::Default, family: IpFamily::V4 };
+    let (iptables, nftables) = tokio::join!(iptables.save("filter"), read_nftables());
     let mut firewalls = Vec::new();
     let mut findings = Vec::new();
     for read in [iptables.map(|saved| vec![parse_iptables(&saved)]), nftables] {

@@ -1,6 +1,7 @@
 //! Runs `iptables-save` and `iptables-restore`. Rules are opaque text here.
 
 mod backend;
+mod mixed_table;
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

@@ -4,10 +4,12 @@
 use std::io::ErrorKind;
 use std::time::Duration;
 
+use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_util::task::TaskTracker;
 
-use super::MAX_LISTING_BYTES;
+use super::mixed_table::MixedTable;
+use super::{ALLOW_CHAIN_PREFIX, MAX_LISTING_BYTES};
 use crate::ip_family::IpFamily;
 use crate::nft::{Nft, NftError, NftProgram};
 use crate::process::{Command, LinuxRunner, ProcessError, Runner};
@@ -58,23 +60,96 @@ impl Iptables {
         format!("{}{suffix}", self.family.select("iptables", "ip6tables"))
     }
 
-    /// A table as `iptables-save` prints it; empty on a host without iptables.
+    /// A table as `iptables-save` prints it; empty on a host without iptables. Where `nft` added a rule that iptables
+    /// cannot print, some chains have only the targets of their rules.
     pub async fn save(self, table: &str) -> Result<String, ProcessError> {
-        match self.run("save", &["-t", table], "").await {
-            Err(error) if is_missing(&error) => Ok(String::new()),
-            listing => listing,
+        let listing = match self.run("-save", &["-t", table], "").await {
+            Err(error) if is_missing(&error) => return Ok(String::new()),
+            listing => listing?,
+        };
+        let Some(mixed) = self.mixed_table(table, &listing).await? else { return Ok(listing) };
+
+        let mut declarations = String::new();
+        let mut rules = String::new();
+        for (chain, is_built_in) in mixed.chains() {
+            declarations += &mixed.declaration(chain);
+            // Each takes a process, and a table may have thousands of chains.
+            let needs_matches = is_built_in || chain.starts_with(ALLOW_CHAIN_PREFIX);
+            let listed = if needs_matches { self.list_chain(table, chain).await? } else { None };
+            rules += &listed.unwrap_or_else(|| mixed.outline(chain));
+        }
+        Ok(format!("*{table}\n{declarations}{rules}COMMIT\n"))
+    }
+
+    /// Applies an `iptables-restore` script for one table. Chains that it does not name are kept.
+    pub async fn restore(self, script: &str) -> Result<(), ProcessError> {
+        let script = self.delete_unlisted_jumps(script).await?;
+        self.run("-restore", &["--wait", "5", "--noflush"], &script).await.map(drop)
+    }
+
+    /// Deletes through `nft` the jumps that a script deletes from chains which iptables cannot list, and returns the rest
+    /// of the script. Deleting by position could hit a rule that another program has just added.
+    async fn delete_unlisted_jumps(self, script: &str) -> Result<String, ProcessError> {
+        let table = script.lines().find_map(|line| line.strip_prefix('*'));
+        let Some(table) = table.filter(|_| script.contains("\n-D ")) else { return Ok(script.to_owned()) };
+        let listing = self.run("-save", &["-t", table], "").await?;
+        let Some(mixed) = self.mixed_table(table, &listing).await? else { return Ok(script.to_owned()) };
+
+        let mut rest = String::new();
+        let mut deleted = Vec::new();
+        for line in script.lines() {
+            let deletion =
+                line.strip_prefix("-D ").and_then(|rule| rule.split(' ').next().zip(rule.rsplit(' ').next()));
+            let Some((chain, target)) = deletion else {
+                rest.extend([line, "\n"]);
+                continue;
+            };
+            if self.list_chain(table, chain).await?.is_some() {
+                rest.extend([line, "\n"]);
+            } else if let Some(handle) =
+                mixed.jumps(chain, target).into_iter().find(|one| !deleted.contains(one))
+            {
+                deleted.push(handle);
+                let family = self.family.nft();
+                let command = json!({"nftables": [{"delete": {"rule": {
+                    "family": family, "table": table, "chain": chain, "handle": handle,
+                }}}]});
+                LinuxRunner
+                    .run(&Command::new("nft").args(["--json", "--file", "-"]).stdin(command.to_string()))
+                    .await?;
+            }
+        }
+        Ok(rest)
+    }
+
+    /// The table, if `listing` has only the comment with which iptables-nft declines to print it.
+    async fn mixed_table(self, table: &str, listing: &str) -> Result<Option<MixedTable>, ProcessError> {
+        if listing.is_empty() || listing.lines().any(|line| line.starts_with('*')) {
+            return Ok(None);
+        }
+
+        let list = Command::new("nft").args(["--json", "list", "table", self.family.nft(), table]);
+        let output = LinuxRunner.run(&Command { output_limit: MAX_LISTING_BYTES, ..list }).await?;
+        let unreadable =
+            |error: serde_json::Error| ProcessError::Io { program: "nft".to_owned(), source: error.into() };
+        MixedTable::parse(&output.stdout).map(Some).map_err(unreadable)
+    }
+
+    /// A chain's rules; `None` if iptables cannot print them.
+    async fn list_chain(self, table: &str, chain: &str) -> Result<Option<String>, ProcessError> {
+        match self.run("", &["-t", table, "-S", chain], "").await {
+            Ok(listing) => {
+                Ok(Some(listing.split_inclusive('\n').filter(|line| line.starts_with("-A ")).collect()))
+            }
+            Err(ProcessError::Failed { .. }) => Ok(None),
+            Err(error) => Err(error),
         }
     }
 
-    /// Applies an `iptables-restore` script. Chains that it does not name are kept.
-    pub async fn restore(self, script: &str) -> Result<(), ProcessError> {
-        self.run("restore", &["--wait", "5", "--noflush"], script).await.map(drop)
-    }
-
     /// Distributions with one implementation may install only the plain names.
-    async fn run(self, verb: &str, arguments: &[&str], input: &str) -> Result<String, ProcessError> {
+    async fn run(self, suffix: &str, arguments: &[&str], input: &str) -> Result<String, ProcessError> {
         let command = |iptables: Self| {
-            let command = Command::new(format!("{}-{verb}", iptables.name()));
+            let command = Command::new(format!("{}{suffix}", iptables.name()));
             Command { output_limit: MAX_LISTING_BYTES, ..command.args(arguments).stdin(input) }
         };
 

@@ -40,6 +40,7 @@ pub struct Config {
     pub mirrors_only: bool,
     /// Names and their programs. The default handler has the empty name.
     pub handlers: Vec<(String, PathBuf)>,
+    pub nonroot_devices: bool,
 }
 
 pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
@@ -48,7 +49,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     let images = image_store::Store::open(&layout.images(), config.registries_file.as_deref())?;
     let entropy = Entropy::from_os();
     let runtime = Arc::new(Runtime {
-        node: Node::detect(config.cgroup_driver)?,
+        node: Node::detect(config.cgroup_driver, config.nonroot_devices)?,
         handlers: Handlers::new(&layout, config.handlers).await?,
         images: images.with_mirrors_only(config.mirrors_only),
         network: sandbox_network::Network::new(config.cni_conf_dir, config.cni_bin_dirs),

@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use cri::messages::{RuntimeHandler, RuntimeHandlerFeatures};
+use host::containers::installed;
 use host::containers::protocol::{PID_FILE, Status};
 use host::process::{Command, LinuxRunner, Runner};
 use oci_runtime::executable::{OWN_BINARY, ProtectedExecutable};
 
 use crate::monitor::Connection;
+use crate::oci_log;
 use crate::records::{Instance, Layout};
 
-/// These are handlers of the same name wherever they are installed.
-const WELL_KNOWN: [&str; 3] = ["crun", "runc", "runsc"];
 const START_TIMEOUT: Duration = Duration::from_secs(230);
 /// The process of an exec, in its directory.
 pub const PROCESS_FILE: &str = "process.json";
@@ -46,10 +46,8 @@ impl Handlers {
     pub async fn new(layout: &Layout, configured: Vec<(String, PathBuf)>) -> Result<Self> {
         let features = RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces: true };
         let mut by_name = BTreeMap::from([(String::new(), Handler { program: None, features })]);
-        for name in WELL_KNOWN {
-            if let Some(program) = host::access::find_program(name) {
-                by_name.insert(name.to_owned(), external_handler(&program).await?);
-            }
+        for runtime in installed::all_runtimes() {
+            by_name.insert(runtime.handler.to_owned(), external_handler(&runtime.program).await?);
         }
 
         for (name, program) in configured {
@@ -126,16 +124,21 @@ impl Handlers {
         let (mut command, executable) = self.command(instance, bundle)?;
         let is_external = instance.program.is_some();
         let mut directory = bundle;
+        let mut starts_separately = false;
         if let Start::Exec { directory: own, .. } | Start::ExecSync { directory: own } = start {
             directory = own;
             command = command.args(["exec", "--process"]).args([directory.join(PROCESS_FILE)]);
+        } else if is_external && !hides_processes(instance) {
+            // The calls of containerd. Wrappers such as NVIDIA's change the bundle only for `create`.
+            starts_separately = true;
+            command = command.args(oci_log::flags(bundle)).args(["create", "--bundle"]).args([bundle]);
         } else {
-            // Without `--bundle`, external runtimes take the working directory.
+            // Without `--bundle`, gVisor takes the working directory.
             command = command.args(["run"]);
         }
 
         let in_foreground = hides_processes(instance) && !matches!(start, Start::Sandbox);
-        if is_external && !in_foreground {
+        if is_external && !in_foreground && !starts_separately {
             command = command.args(["--detach"]);
         }
         command = command.args(["--pid-file"]).args([directory.join(PID_FILE)]).args([&instance.id]);
@@ -143,6 +146,9 @@ impl Handlers {
         let mut args = monitor_flags(start);
         if in_foreground {
             args.push("--foreground".into());
+        }
+        if starts_separately {
+            args.push("--start-separately".into());
         }
         args.extend(["--".into(), command.program.into()]);
         args.extend(command.args);
@@ -157,7 +163,14 @@ impl Handlers {
         let mut connection = Connection::new(socket);
         let reported = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
         let status = reported.context("the OCI runtime did not finish")??;
-        Ok((status.context("the monitor exited; see the runtime's log")?, connection))
+        let mut status = status.context("the monitor exited; see the runtime's log")?;
+        if starts_separately
+            && !status.error.is_empty()
+            && let Some(logged) = oci_log::last_error(bundle)
+        {
+            status.error = logged;
+        }
+        Ok((status, connection))
     }
 }
 

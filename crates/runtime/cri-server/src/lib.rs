@@ -7,7 +7,7 @@
 //! - operations: `sandboxes`, `containers`, `lost_records`, `streams`, `stats`, `status`
 //! - shared state: `runtime`, `state`
 //! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`, `named_netns`
-//! - formats: `records`, `signals`, `error`
+//! - formats: `records`, `oci_log`, `signals`, `error`
 
 mod cni_plugin;
 mod containers;
@@ -18,6 +18,7 @@ mod lost_records;
 mod monitor;
 mod named_netns;
 mod node;
+mod oci_log;
 pub mod options;
 mod records;
 mod recovery;

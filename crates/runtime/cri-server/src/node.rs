@@ -23,6 +23,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Node {
     pub boot_id: String,
     pub cgroup_driver: Driver,
+    /// Requested devices belong to the container's user and group, instead of their owners on the host.
+    pub nonroot_devices: bool,
     /// `None` in a user namespace to which no cgroup is delegated.
     pub hierarchy: Option<Hierarchy>,
     /// What a privileged container gets.
@@ -38,7 +40,7 @@ pub struct Node {
 }
 
 impl Node {
-    pub fn detect(cgroup_driver: Driver) -> Result<Self> {
+    pub fn detect(cgroup_driver: Driver, nonroot_devices: bool) -> Result<Self> {
         let effective = rustix::thread::capabilities(None)?.effective;
         let capabilities: Capabilities =
             effective.iter_names().filter_map(|(name, _)| name.parse().ok()).collect();
@@ -64,6 +66,7 @@ impl Node {
         Ok(Self {
             boot_id: host::system::machine()?.boot_id,
             cgroup_driver,
+            nonroot_devices,
             hierarchy: detect_hierarchy(is_in_user_namespace)?,
             capabilities,
             lowest_oom_score: offload::fs::read_to_string(OOM_SCORE_FILE)?.trim().parse()?,

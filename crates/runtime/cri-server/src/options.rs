@@ -38,6 +38,9 @@ pub struct Flags {
     /// The OCI runtime for a RuntimeClass handler; may be repeated
     #[arg(long, value_name = "NAME=PROGRAM", value_parser = parse_handler)]
     runtime_handler: Vec<(String, PathBuf)>,
+    /// Give a container's devices to its runAsUser and runAsGroup
+    #[arg(long)]
+    nonroot_devices: bool,
 }
 
 fn parse_handler(text: &str) -> Result<(String, PathBuf)> {
@@ -58,6 +61,7 @@ pub async fn run(flags: Flags, shutdown: CancellationToken) -> Result<()> {
         registries_file: flags.private_registry,
         mirrors_only: flags.disable_default_registry_endpoint,
         handlers: flags.runtime_handler.into_iter().chain(default_handler).collect(),
+        nonroot_devices: flags.nonroot_devices,
     };
     daemon::run(config, shutdown).await
 }

@@ -1,5 +1,6 @@
 //! Runs the OCI runtime, and takes over the process that it starts.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -63,7 +64,23 @@ pub fn start(options: &Options, executable: Option<OwnedFd>) -> io::Result<Proce
         stdout = non_blocking(system::receive_descriptor(&console.accept()?.0)?)?;
         stdin = Some(stdout.try_clone()?);
     }
+
+    if options.starts_separately {
+        start_created(program, arguments, id)?;
+    }
     Ok(Process { pid, stdin, stdout, stderr, log })
+}
+
+/// The monitor does this, so that no container is left created but not started if the runtime dies in between.
+#[expect(clippy::disallowed_methods, reason = "starting the OCI runtime is this program's job")]
+fn start_created(program: &OsStr, create_arguments: &[OsString], id: &OsStr) -> io::Result<()> {
+    let global_flags = create_arguments.iter().take_while(|argument| *argument != "create");
+    let mut command = Command::new(program);
+    command.args(global_flags).arg("start").arg(id);
+    let mut runtime = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+
+    let stderr = non_blocking(runtime.stderr.take().expect("stderr is piped"))?;
+    if runtime.wait()?.success() { Ok(()) } else { Err(read_error(&stderr)) }
 }
 
 /// When the runtime exits, its process becomes a child of the monitor, which is a subreaper.

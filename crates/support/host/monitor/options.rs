@@ -34,6 +34,8 @@ pub struct Options {
     pub terminal: bool,
     /// The OCI runtime keeps running, and exits with the code of the process.
     pub foreground: bool,
+    /// The command only creates the process. Its words before `create` are then run again with `start`.
+    pub starts_separately: bool,
     /// The OCI runtime's program is a descriptor, which is the first thing that the runtime sends.
     pub receives_executable: bool,
     pub command: Vec<OsString>,
@@ -53,6 +55,7 @@ impl Options {
                 Some("--stdin") => options.stdin = true,
                 Some("--terminal") => options.terminal = true,
                 Some("--foreground") => options.foreground = true,
+                Some("--start-separately") => options.starts_separately = true,
                 Some("--receive-executable") => options.receives_executable = true,
                 Some("--") => {
                     options.command = arguments.collect();

@@ -33,7 +33,8 @@ pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
 
     let linux = linux_mut(&mut spec);
     linux.set_resources(Some(resources::build(node, &requested)?));
-    devices::add_all(linux, &config.devices, context.privileged)?;
+    let owner = if node.nonroot_devices { devices::Owner::of(&context)? } else { devices::Owner::default() };
+    devices::add_all(linux, &config.devices, context.privileged, owner)?;
     if context.privileged {
         linux.set_masked_paths(None).set_readonly_paths(None);
     } else {

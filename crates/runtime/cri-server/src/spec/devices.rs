@@ -5,7 +5,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use cri::messages::Device;
+use cri::messages::{Device, Int64Value, LinuxContainerSecurityContext};
 use oci_spec::runtime::{Linux, LinuxDevice, LinuxDeviceCgroup, LinuxDeviceType};
 use offload::PathExt;
 use offload::fs::Metadata;
@@ -29,7 +29,25 @@ pub fn deny_all(linux: &mut Linux) {
     *rules_mut(linux) = vec![rule_for_all(false)];
 }
 
-pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool) -> Result<()> {
+/// The IDs that replace those which a requested device has on the host.
+#[derive(Clone, Copy, Default)]
+pub struct Owner {
+    uid: Option<u32>,
+    gid: Option<u32>,
+}
+
+impl Owner {
+    /// As with containerd's `device_ownership_from_security_context`, an ID that is 0 or not set replaces nothing.
+    pub fn of(context: &LinuxContainerSecurityContext) -> Result<Self> {
+        let unless_root = |id: Option<Int64Value>| match id {
+            None | Some(Int64Value { value: 0 }) => Ok(None),
+            Some(id) => u32::try_from(id.value).map(Some).context("invalid user or group ID"),
+        };
+        Ok(Self { uid: unless_root(context.run_as_user)?, gid: unless_root(context.run_as_group)? })
+    }
+}
+
+pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool, owner: Owner) -> Result<()> {
     *rules_mut(linux) = vec![rule_for_all(is_privileged)];
     if is_privileged {
         linux.set_devices(Some(find_below(Path::new("/dev"), "/dev".into())?));
@@ -41,7 +59,9 @@ pub fn add_all(linux: &mut Linux, requested: &[Device], is_privileged: bool) -> 
             .and_then(|host| find_below(&host, super::container_path(path)));
         let nodes = found.with_context(|| format!("failed to read the device {:?}", device.host_path))?;
         ensure!(!nodes.is_empty(), "{:?} is not a device node", device.host_path);
-        for node in nodes {
+        for mut node in nodes {
+            node.set_uid(owner.uid.or(node.uid()));
+            node.set_gid(owner.gid.or(node.gid()));
             add(linux, node, &device.permissions)?;
         }
     }

@@ -2,6 +2,7 @@
 
 mod comparison;
 mod damage;
+mod devices;
 mod execs;
 mod generator;
 mod image;

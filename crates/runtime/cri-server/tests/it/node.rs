@@ -155,13 +155,20 @@ fn prepare_root(name: &str, subnet: &str) -> PathBuf {
 
 impl Node {
     pub async fn builtin() -> Self {
+        Self::builtin_with(&[]).await
+    }
+
+    /// Programs in `bin` of the test's directory come first in its `PATH`.
+    pub async fn builtin_with(more_flags: &[&str]) -> Self {
         let root = prepare_root("builtin", "10.42.0.0/24");
         let program = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/runtime");
         let flags = format!(
             "--root {0} --socket {0}/socket --cni-conf-dir {0}/cni --cni-bin-dir /usr/lib/cni",
             root.display()
         );
-        let node = Self::start(Daemon::new(program, root.join("log")).args(flags.split(' ')), root).await;
+        let path = format!("{}/bin:{}", directory().display(), std::env::var("PATH").unwrap());
+        let daemon = Daemon::new(program, root.join("log")).args(flags.split(' ')).args(more_flags);
+        let node = Self::start(daemon.env("PATH", path), root).await;
         node.import_image(&[]).await;
         node
     }

@@ -189,6 +189,13 @@ impl Catalog {
         self.state.lock().find_image(name_or_id)
     }
 
+    /// Whether an image is known by a digest in this repository.
+    pub fn has_pulled_from(&self, repository: &str) -> bool {
+        let prefix = format!("{repository}@");
+        let state = self.state.lock();
+        state.images.values().flat_map(|image| &image.names).any(|name| name.starts_with(&prefix))
+    }
+
     pub fn list_images(&self) -> Vec<Arc<ImageRecord>> {
         self.state.lock().images.values().cloned().collect()
     }

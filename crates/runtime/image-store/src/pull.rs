@@ -84,8 +84,9 @@ impl Pull<'_> {
         self.builder.commit_image(config, layers, names).await
     }
 
+    /// Finds the image among those of its repository with a HEAD request, which Docker Hub does not count as a pull.
     async fn reuse_unchanged_image(&self, version: &str) -> Result<Option<Digest>> {
-        if self.catalog.find_image(&self.image.to_string()).is_err() {
+        if !self.catalog.has_pulled_from(&self.image.repository) {
             return Ok(None);
         }
         let Some(digest) = self.repository.peek_manifest_digest(version).await? else { return Ok(None) };

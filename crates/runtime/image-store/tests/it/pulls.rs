@@ -82,6 +82,28 @@ fn a_layer_is_downloaded_and_unpacked_once() {
 }
 
 #[test]
+fn another_tag_of_a_present_image_needs_no_manifest_download() {
+    isolated(async {
+        let old = Image::with_file("old");
+        let new = Image::with_file("new");
+        let requests = serve(5000, move |request| {
+            let is_new = request.contains("/latest-new")
+                || new.blobs().iter().any(|blob| request.contains(&digest_of(blob)));
+            respond_with(if is_new { &new } else { &old }, request)
+        });
+        let store = open_store();
+        let id = store.pull("localhost:5000/a", None).await.unwrap();
+
+        let before = requests.count("GET");
+        assert_eq!(store.pull("localhost:5000/a:latest-alias", None).await.unwrap(), id);
+        assert_eq!(requests.count("GET"), before);
+        store.acquire("localhost:5000/a:latest-alias").unwrap();
+
+        assert_ne!(store.pull("localhost:5000/a:latest-new", None).await.unwrap(), id);
+    });
+}
+
+#[test]
 fn naming_a_layer_does_not_grant_it() {
     isolated(async {
         let private = Image::with_file("secret");

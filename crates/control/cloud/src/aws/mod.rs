@@ -16,6 +16,7 @@ mod listeners;
 mod load_balancers;
 pub mod profile;
 mod query;
+mod refusals;
 mod routes;
 mod security_groups;
 pub mod session;
@@ -32,6 +33,7 @@ use serde::Deserialize;
 use crate::environment::{Environment, SettingError};
 use crate::provider::{Instances, LoadBalancers, Provider, Routes, Volumes};
 use client::{Client, Endpoint, Parameters};
+use refusals::{ClientTokens, RefusedDevices};
 use session::Session;
 
 /// The provisioner name for EBS volumes. It is also their CSI driver name, so it has no slash.
@@ -73,7 +75,8 @@ pub struct Aws {
     config: AwsConfig,
     clock: api_machinery::clock::Clock,
     /// Held while a device name is chosen and taken.
-    attaching: tokio::sync::Mutex<()>,
+    attaching: tokio::sync::Mutex<RefusedDevices>,
+    client_tokens: offload::Mutex<ClientTokens>,
 }
 
 impl Aws {
@@ -103,6 +106,7 @@ impl Aws {
             config,
             clock,
             attaching: tokio::sync::Mutex::default(),
+            client_tokens: offload::Mutex::default(),
         })
     }
 

@@ -6,9 +6,9 @@
 use async_trait::async_trait;
 use roxmltree::Node;
 
-use super::client::{Pagination, Parameters, call_and_read};
+use super::client::{Pagination, Parameters};
 use super::instances::instance_id;
-use super::xml::{items, tag, text};
+use super::xml::{self, items, tag, text};
 use super::{Aws, PROVISIONER};
 use crate::provider::{NodeRef, Progress, ProviderError, ProviderResult, Volume, VolumeSpec, Volumes};
 use crate::request::printable;
@@ -119,13 +119,20 @@ impl Aws {
         })
     }
 
+    /// The new token is only used by the next attempt, which first looks again for a volume of the old one.
+    fn replace_token(&self, spec: &VolumeSpec) -> ProviderError {
+        self.client_tokens.lock().advance(&spec.name);
+        let message = "EC2 has discarded an earlier volume of this PVC, as it does if the KMS key cannot be used; trying again";
+        ProviderError::Transient(message.to_owned())
+    }
+
     fn create_volume_parameters(&self, spec: &VolumeSpec) -> ProviderResult<Parameters> {
         let kind = spec.parameters.get("type").map_or("gp3", String::as_str);
         let mut parameters = Parameters::default()
             .with("AvailabilityZone", self.zone_of(spec)?)
             .with("Size", spec.gibibytes.to_string())
             .with("VolumeType", kind)
-            .with("ClientToken", &spec.name);
+            .with("ClientToken", self.client_tokens.lock().current(&spec.name));
 
         for (name, value) in &spec.parameters {
             parameters = match name.as_str() {
@@ -184,13 +191,16 @@ impl Volumes for Aws {
             return volume_progress(found);
         }
 
-        let cluster_tag = self.cluster_tag();
-        let created = call_and_read(&self.client, &self.ec2, "CreateVolume", &creation, |root| {
-            parse_volume(root, &cluster_tag)
-        })
-        .await?;
+        let response = match self.client.call(&self.ec2, "CreateVolume", &creation).await {
+            Err(failure) if failure.code == "IdempotentParameterMismatch" => {
+                return Err(self.replace_token(spec));
+            }
+            response => response?,
+        };
+        let created = parse_volume(xml::parse(&response)?.root_element(), &self.cluster_tag());
         match created.volume.handle.as_str() {
             "" => Err(ProviderError::Transient("CreateVolume: no volume in the response".to_owned())),
+            _ if matches!(created.state.as_str(), "deleting" | "deleted") => Err(self.replace_token(spec)),
             _ => volume_progress(created),
         }
     }
@@ -223,7 +233,7 @@ impl Volumes for Aws {
         let Some(found) = self.find_volume(handle).await? else {
             return Err(ProviderError::NotFound(format!("volume {handle}")));
         };
-        let _attaching = self.attaching.lock().await;
+        let mut refused = self.attaching.lock().await;
         let Some(instance) = self.find_instance(node).await? else {
             return Err(ProviderError::NotFound(format!("no EC2 instance for node {}", node.name)));
         };
@@ -244,7 +254,9 @@ impl Volumes for Aws {
             );
             return Err(ProviderError::Permanent(message));
         }
-        let Some(device) = free_device(&instance.devices) else {
+        let Some(device) = free_device(&[instance.devices.clone(), refused.of(&instance.id)].concat()) else {
+            // Some of the refused names may be free again.
+            refused.forget(&instance.id);
             return Err(ProviderError::Transient(format!(
                 "node {} has no free device name for another volume",
                 node.name
@@ -258,8 +270,9 @@ impl Volumes for Aws {
         match self.client.call(&self.ec2, "AttachVolume", &parameters).await {
             // Only the volume's description proves the state.
             Ok(_) => Ok(Progress::Pending),
-            // The instance's description did not show an earlier attachment yet.
+            // The instance's description did not show an earlier attachment yet, or never shows this device.
             Err(failure) if failure.error.to_string().contains("already in use") => {
+                refused.add(&instance.id, &device);
                 Err(ProviderError::Transient(failure.error.to_string()))
             }
             Err(failure) => Err(failure.into()),

@@ -220,6 +220,31 @@ fn volume(name: &str) -> VolumeSpec {
 }
 
 #[tokio::test]
+async fn a_token_or_a_device_name_that_ec2_refuses_is_not_used_again() {
+    let moto = Moto::start().await;
+    let provider = moto.provider().await;
+    let aws: &dyn Volumes = &provider;
+    let wanted = volume("pvc-1");
+    for token in ["pvc-1", "pvc-1-2"] {
+        moto.fail("CreateVolume", [Fault::Refuse(400, None, error("IdempotentParameterMismatch"))]);
+        let refused = aws.create(&wanted).await.expect_err("the token is burnt");
+        assert!(matches!(refused, ProviderError::Transient(_)), "{refused}");
+        assert!(moto.last("CreateVolume").contains(&format!("ClientToken={token}&")));
+    }
+    let made = settle(|| aws.create(&wanted)).await;
+    assert!(moto.last("CreateVolume").contains("ClientToken=pvc-1-3&"));
+
+    let provider_id = Some(format!("aws:///us-east-1a/{}", moto.run_instance().await));
+    let node = NodeRef { name: "n".to_owned(), provider_id, ..NodeRef::default() };
+    let in_use =
+        error("InvalidParameterValue").replace("as told", "Attachment point /dev/sdf is already in use");
+    moto.fail("AttachVolume", [Fault::Refuse(400, None, in_use)]);
+    aws.attach(&made.handle, &node).await.expect_err("the name is in use");
+    assert_eq!(settle(|| aws.attach(&made.handle, &node)).await, "/dev/sdg");
+    moto.stop().await;
+}
+
+#[tokio::test]
 async fn a_volume_is_created_once_attached_expanded_and_deleted() {
     let moto = Moto::start().await;
     let provider = moto.provider().await;

@@ -102,7 +102,8 @@ impl<'a> NodeView<'a> {
 
         let mut devices = Vec::new();
         let mut matching = 0;
-        for pool in self.pools.iter().copied().filter(|pool| pool.invalid.is_none()) {
+        // As in upstream's `allocateOne`: the slices that a pool still lacks may hold better devices, or shared counters.
+        for pool in self.pools.iter().copied().filter(|pool| pool.is_complete && pool.invalid.is_none()) {
             let counters = Counters::of(pool, |device| self.claims.usage(&device.id, key) != Usage::Free);
             for device in pool.devices.iter().filter(|device| device.is_available_on(self.node)) {
                 let Some(consumed) = capacity::consumed(&alternative.capacity, device) else { continue };

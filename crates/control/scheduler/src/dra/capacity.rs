@@ -160,8 +160,7 @@ impl<'a> Counters<'a> {
             let counter_set = format!("counters {} {set}", self.pool.name);
             let mut names = groups(consumption);
             names.retain(|name| self.common_groups.get(set).is_none_or(|common| common.contains(name)));
-            // A slice that is missing may hold an allocated device.
-            if !self.pool.is_complete || names.is_empty() {
+            if names.is_empty() {
                 return None;
             }
 

@@ -240,9 +240,8 @@ impl Pools {
             }
         }
 
-        // Drivers rank their devices by the names of pools and slices. Upstream no longer allocates from an incomplete
-        // pool, but a driver that miscounts its slices worked with earlier releases.
-        pools.stable_sort_by_key(|pool| (!pool.is_complete, pool.has_binding_conditions));
+        // Drivers rank their devices by the names of pools and slices.
+        pools.stable_sort_by_key(|pool| pool.has_binding_conditions);
         pools
     }
 }

@@ -84,7 +84,7 @@ pub(super) fn search(view: &NodeView<'_>, state: &mut SearchState) -> Result<Vec
     Ok(selections.collect())
 }
 
-/// Why there is no allocation. A failed selector or an invalid pool may be the cause, and then explains more.
+/// Why there is no allocation. A failed selector or an unusable pool may be the cause, and then explains more.
 fn explain_failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], detail: String) -> Shortfall {
     let mut devices = candidates.iter().flatten().flat_map(|candidates| &candidates.devices);
     if let Some(error) = devices.find_map(|candidate| candidate.error.clone()) {
@@ -96,7 +96,13 @@ fn explain_failure(view: &NodeView<'_>, candidates: &[Vec<Candidates<'_>>], deta
             return Shortfall::Pool(format!("pool {} is invalid: {reason}", pool.name));
         }
     }
-    Shortfall::Insufficient(detail)
+    match view.pools.iter().find(|pool| !pool.is_complete) {
+        Some(pool) => Shortfall::Insufficient(format!(
+            "{detail}; pool {} is not used until its ResourceSlices match its resourceSliceCount",
+            pool.name
+        )),
+        None => Shortfall::Insufficient(detail),
+    }
 }
 
 /// Rules out the common hopeless case, which the search would need factorial time for.

@@ -679,9 +679,19 @@ fn a_request_for_all_devices_leaves_out_full_shared_ones() {
 }
 
 #[test]
-fn pools_that_are_incomplete_or_have_binding_conditions_come_last() {
+fn an_incomplete_pool_is_not_used() {
     let mut cluster = Cluster::new(&["n"]);
     cluster.slice("a", &json!([{"name": "a"}]), &json!({"nodeName": "n", "pool": {"resourceSliceCount": 2}}));
+    cluster.slice("b", &json!([{"name": "b"}]), &json!({"nodeName": "n"}));
+    assert_eq!(outcomes(&mut cluster, &[one(&json!({}))]), ["r=b"]);
+
+    cluster.pod_with("second", &one(&json!({})));
+    cluster.assert_refused("cannot allocate all claims");
+}
+
+#[test]
+fn pools_that_have_binding_conditions_come_last() {
+    let mut cluster = Cluster::new(&["n"]);
     cluster.slice(
         "b",
         &json!([{"name": "b1", "bindingConditions": ["Ready"]}, {"name": "b2"}]),
@@ -689,8 +699,8 @@ fn pools_that_are_incomplete_or_have_binding_conditions_come_last() {
     );
     cluster.slice("c", &json!([{"name": "c"}]), &json!({"nodeName": "n"}));
 
-    cluster.pod_with("p", &one(&json!({"count": 4})));
-    assert_eq!(cluster.outcome(), "r=c r=b1 r=b2 r=a");
+    cluster.pod_with("p", &one(&json!({"count": 3})));
+    assert_eq!(cluster.outcome(), "r=c r=b1 r=b2");
 }
 
 #[test]

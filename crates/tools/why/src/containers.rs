@@ -13,7 +13,7 @@ use crate::remedy::Effect;
 use crate::snapshot::{event_text, format_seconds};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
-use crate::{changes, file_errors, hints, images, sources};
+use crate::{changes, devices, file_errors, hints, images, sources};
 
 /// An init container that runs for longer is probably stuck.
 const MAX_INIT_SECONDS: i64 = 600;
@@ -62,6 +62,9 @@ pub fn causes(container: &ContainerSubject<'_>) -> Vec<Cause> {
         if has_completed {
             return Vec::new();
         }
+        if is_restarted && let Some(cause) = failed_creation(container) {
+            return vec![cause];
+        }
         return failed_mount_since(container, exit)
             .into_iter()
             .chain([exit_cause(container, exit)])
@@ -87,21 +90,28 @@ fn failed_mount_since(container: &ContainerSubject<'_>, exit: &Value) -> Option<
 }
 
 /// A container that cannot be created again backs off like one that crashes, and keeps its last exit.
-fn missing_host_path(container: &ContainerSubject<'_>) -> Option<Cause> {
+fn failed_creation(container: &ContainerSubject<'_>) -> Option<Cause> {
     let pod = container.pod;
     let event = pod.snapshot.latest_warning(pod.uid(), |reason| reason == "Failed")?;
     let text = event_text(event);
     let is_later =
         pod.snapshot.event_age(event) <= pod.snapshot.seconds_since(&container.termination()?["finishedAt"]);
-    (is_later && text.contains(HOST_PATH))
-        .then(|| Cause::new(text!("it waits for a volume: {}", text)).fix(HOST_PATH_FIX))
+    if !is_later {
+        return None;
+    }
+
+    if text.contains(HOST_PATH) {
+        return Some(Cause::new(text!("it waits for a volume: {}", text)).fix(HOST_PATH_FIX));
+    }
+    let fix = devices::runtime_fix(container.event("Error: ")?.message.as_deref()?)?;
+    Some(Cause::new(text!("it cannot be created again: {}", text)).fix(fix))
 }
 
 fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) -> Option<Cause> {
     Some(match reason {
         reason if images::PULL_REASONS.contains(&reason) => images::pull_cause(container, reason, message),
         "CrashLoopBackOff" => {
-            if let Some(cause) = missing_host_path(container) {
+            if let Some(cause) = failed_creation(container) {
                 return Some(cause);
             }
 
@@ -118,6 +128,9 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
         }
         "CreateContainerConfigError" if message.contains(HOST_PATH) => {
             Cause::new(text!("it waits for a volume: {}", Quoted::new(message))).fix(HOST_PATH_FIX)
+        }
+        "CreateContainerConfigError" if devices::runtime_fix(message).is_some() => {
+            start_error(container, message)
         }
         "CreateContainerConfigError" => {
             let cause = Cause::new(text!("its configuration cannot be resolved: {}", Quoted::new(message)));
@@ -182,6 +195,10 @@ fn setup_failure(container: &ContainerSubject<'_>, event: &Event) -> Cause {
 
     let text = event_text(event);
     let cause = Cause::new(text!("its setup fails: {}", text)).because(because);
+    if let Some(fix) = event.message.as_deref().and_then(devices::runtime_fix) {
+        return cause.fix(fix);
+    }
+
     let is_about_volume = matches!(event.reason.as_deref(), Some("FailedMount" | "FailedAttachVolume"));
     match VOLUME_FIXES.iter().find(|(part, _)| text.contains(part)) {
         Some((_, fix)) if is_about_volume && cause.because.is_empty() => cause.fix(*fix),
@@ -207,6 +224,10 @@ fn tiny_memory_limit(container: &ContainerSubject<'_>) -> Option<Cause> {
 
 fn start_error(container: &ContainerSubject<'_>, message: &str) -> Cause {
     let cause = Cause::new(text!("it cannot be started: {}", Quoted::new(message.trim())));
+    if let Some(fix) = devices::runtime_fix(message) {
+        return cause.fix(fix);
+    }
+
     let hint = tiny_memory_limit(container)
         .or_else(|| hints::malformed_command(container))
         .or_else(|| hints::explain(container, message));
@@ -236,6 +257,7 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
     match exit.str_field("reason") {
         "OOMKilled" => return out_of_memory(container, limit),
         "StartError" | "ContainerCannotRun" => return start_error(container, message),
+        "NodeShutdown" => return Cause::new("it was stopped together with its node"),
         _ => {}
     }
     if let Some(cause) = failed_hook(container) {
@@ -348,6 +370,7 @@ fn running_causes(container: &ContainerSubject<'_>, seconds: i64) -> Vec<Cause> 
     }
 
     let mut causes = Vec::from_iter(changes::stale_configuration(container));
+    causes.extend(devices::started_without(container, seconds));
     if container.status["ready"] == true {
         causes.extend(hidden_failures(container));
         return causes;
@@ -385,7 +408,7 @@ fn restart_cause(container: &ContainerSubject<'_>, seconds: i64) -> Option<Cause
     let recovery_seconds = lasted.saturating_add(lasted / 2).saturating_add(RECOVERY_SECONDS);
     let has_recovered = seconds > recovery_seconds.min(MAX_RECOVERY_SECONDS);
     // These reasons follow a restart of the node.
-    let was_lost = matches!(exit.str_field("reason"), "Unknown" | "ContainerStatusUnknown");
+    let was_lost = matches!(exit.str_field("reason"), "Unknown" | "ContainerStatusUnknown" | "NodeShutdown");
     let was_killed = exit["reason"] == "OOMKilled" || Probe::fatal(container).is_some();
     let is_rare = container.restarts() < 2 || lasted > MAX_RECOVERY_SECONDS;
     if has_recovered || was_lost || (is_rare && !was_killed) {

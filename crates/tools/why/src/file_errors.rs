@@ -28,16 +28,15 @@ struct FileError<'a> {
     mount: Option<&'a Value>,
 }
 
-pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
-    // The first path may be that of the program that reports the error.
+/// The last path in an error, since the first may be that of the program that reports it. Empty if there is none.
+pub fn named_path(line: &str) -> &str {
     let mut words = line.split(|letter: char| letter.is_whitespace() || "\"'`:,()\\=".contains(letter));
-    let path = words
-        .rfind(|word| word.len() > 1 && word.starts_with('/') && !word.starts_with("//"))
-        .unwrap_or_default();
-    let mounts =
-        container.mounts().iter().filter(|mount| Path::new(path).starts_with(mount.str_field("mountPath")));
-    let error =
-        FileError { container, path, mount: mounts.max_by_key(|mount| mount.str_field("mountPath").len()) };
+    words.rfind(|word| word.len() > 1 && word.starts_with('/') && !word.starts_with("//")).unwrap_or_default()
+}
+
+pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
+    let path = named_path(line);
+    let error = FileError { container, path, mount: container.mount_containing(path) };
 
     if mentions(line, &["read-only file system"]) {
         error.read_only()

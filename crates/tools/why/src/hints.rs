@@ -40,6 +40,7 @@ pub fn explain(container: &ContainerSubject<'_>, error: &str) -> Option<Cause> {
         unset_variable,
         secret_with_newline,
         locked_volume,
+        crate::devices::explain,
         file_errors::explain,
         wrong_format,
     ];

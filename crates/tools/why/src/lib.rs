@@ -34,6 +34,7 @@ pub mod command;
 mod containers;
 mod deletion;
 mod dependencies;
+mod devices;
 mod diff;
 mod evidence;
 mod explanation;

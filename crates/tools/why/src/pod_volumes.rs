@@ -282,6 +282,13 @@ fn node_affinity(volume: &PersistentVolume) -> Option<Cause> {
     Some(Cause::new(text!("is only on nodes with {}", Text::join(&terms, " or "))))
 }
 
+fn is_on_no_node(snapshot: &ClusterSnapshot, volume: &PersistentVolume) -> bool {
+    let required = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
+    required.is_some_and(|required| {
+        !snapshot.nodes.iter().any(|node| pod_rules::affinity::matches_selector(required, node))
+    })
+}
+
 /// The PVCs behind a conflict that the scheduler found on a node.
 pub fn conflicts(snapshot: &ClusterSnapshot, pod: &Pod, conflict: &Conflict) -> Vec<Cause> {
     let pvcs = volumes::pvcs_of(pod);
@@ -298,7 +305,15 @@ fn conflicting_pvc(snapshot: &ClusterSnapshot, pvc: &str, conflict: &Conflict) -
             Cause::new(text!("is ReadWriteOncePod, and Pod {} uses it", holder.metadata.name.as_deref()?))
         }
         (Conflict::Unreachable, Some(name)) => {
-            let affinity = node_affinity(volume_named(snapshot, name)?)?;
+            let volume = volume_named(snapshot, name)?;
+            let mut affinity = node_affinity(volume)?;
+            // For a volume with a status, `stranded` gives the advice, since it knows of backups.
+            if is_on_no_node(snapshot, volume) && pod_rules::volume_status::status(claim).is_none() {
+                affinity = affinity.fix(
+                    "No node has that now. Bring its node back with the same labels. Only if the data is lost for good, delete \
+                     the PVC and its pod, and create them again to get an empty volume.",
+                );
+            }
             Cause::new("is bound").because(vec![affinity.about(text!("PersistentVolume {}", name))])
         }
         (Conflict::Gone, Some(name)) if volume_named(snapshot, name).is_none() => {

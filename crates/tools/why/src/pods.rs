@@ -72,6 +72,13 @@ fn failure_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
             Some(by_volumes) => by_volumes,
             None => cause.fix("Its node was under resource pressure. Set requests that match its usage."),
         },
+        "SysctlForbidden" => cause.fix(
+            "Remove that sysctl from the pod, or allow it on the node with --kubelet-arg allowed-unsafe-sysctls=NAME.",
+        ),
+        "UnexpectedAdmissionError" if mentions(message, &["device"]) => cause.fix(
+            "Check that the device is plugged in, and that its device plugin runs on that node. A pod that has failed is not \
+             started again; its controller replaces it.",
+        ),
         "DeadlineExceeded" => cause.fix("Raise activeDeadlineSeconds, or find out what takes so long."),
         _ => cause,
     }]

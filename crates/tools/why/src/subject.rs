@@ -201,6 +201,13 @@ impl<'a> ContainerSubject<'a> {
         &mounts[..mounts.len().min(MAX_PARTS)]
     }
 
+    /// The innermost of its mounts that contains a path.
+    pub fn mount_containing(&self, path: &str) -> Option<&'a Value> {
+        let path = std::path::Path::new(path);
+        let mounts = self.mounts().iter().filter(|mount| path.starts_with(mount.str_field("mountPath")));
+        mounts.max_by_key(|mount| mount.str_field("mountPath").len())
+    }
+
     /// The volume of one of its mounts.
     pub fn volume_of(&self, mount: &Value) -> &'a Value {
         let mut volumes = self.pod.spec().array_field("volumes").iter();

@@ -113,8 +113,13 @@ fn offer_restore(
     what: Text,
 ) -> Cause {
     let Some(age) = backups::last_age(snapshot, status) else {
-        return Cause::new(text!("{}, and it has no backup", what))
-            .fix("Bring that node back with its disk.");
+        let is_deleted = node_named(snapshot, &status.node).is_none();
+        return Cause::new(text!("{}, and it has no backup", what)).fix(if is_deleted {
+            "Bring that node back with its disk, under the same name. Only if the data is lost for good, delete the PVC and its \
+             pod, and create them again to get an empty volume."
+        } else {
+            "Bring that node back with its disk."
+        });
     };
 
     let cause = Cause::new(text!("{}; it was last backed up {} ago", what, age));

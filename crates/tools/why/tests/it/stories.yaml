@@ -70,6 +70,29 @@ says: |
       Node a: “too few free devices match request card of ResourceClaim default/mine”
       -> Compare the requests with what drivers publish in ResourceSlices, or free devices.
 ---
+# The pool lacks one of its slices.
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: train, namespace: default, uid: p}
+  spec: {containers: [{name: c}], resourceClaims: [{name: a, resourceClaimName: mine}]}
+  status: {phase: Pending}
+- {apiVersion: v1, kind: Node, metadata: {name: a}, status: {allocatable: {cpu: "4", memory: 8Gi, pods: "10"}}}
+- {apiVersion: resource.k8s.io/v1, kind: DeviceClass, metadata: {name: gpu}, spec: {}}
+- apiVersion: resource.k8s.io/v1
+  kind: ResourceSlice
+  metadata: {name: a}
+  spec: {driver: d, nodeName: a, pool: {name: a, generation: 1, resourceSliceCount: 2}, devices: [{name: gpu-0}]}
+- apiVersion: resource.k8s.io/v1
+  kind: ResourceClaim
+  metadata: {name: mine, namespace: default}
+  spec: {devices: {requests: [{name: card, exactly: {deviceClassName: gpu}}]}}
+says: |
+  Pod default/train is not scheduled.
+    0/1 nodes are available
+      Node a: “too few free devices match request card of ResourceClaim default/mine; pool d/a is not used until its ResourceSlices match its resourceSliceCount”
+      -> Compare the requests with what drivers publish in ResourceSlices, or free devices.
+---
 # Other pods use the capacity, and a node is cordoned.
 objects:
 - apiVersion: v1
@@ -561,6 +584,7 @@ says: |
       Node a: node(s) didn't match PersistentVolume's node affinity
         PersistentVolumeClaim data: is bound
           PersistentVolume disk: is only on nodes with host In old
+          -> No node has that now. Bring its node back with the same labels. Only if the data is lost for good, delete the PVC and its pod, and create them again to get an empty volume.
 ---
 # A taint is followed to the node's condition, and free memory has a unit.
 objects:

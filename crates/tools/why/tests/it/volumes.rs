@@ -297,6 +297,7 @@ async fn a_volume_of_a_lost_node_is_restored_if_it_has_a_backup() {
 
             let text = why(&api(photos(json!({})), &objects), "shop", object).await;
             assert!(text.contains("it has no backup") && !text.contains("skiff volume"), "{text}");
+            assert_eq!(text.contains("delete the PVC"), state == "no longer exists", "{text}");
         }
     }
 }

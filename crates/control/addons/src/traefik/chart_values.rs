@@ -16,6 +16,11 @@ use super::value_tree::{
 use crate::crds::parse_table;
 
 const METRICS_PORT: u16 = 9100;
+/// The chart's ConfigMap for `providers.file`, and where it is mounted.
+const FILE_PROVIDER: &str = "traefik-file-provider";
+const FILE_PROVIDER_DIRECTORY: &str = "/etc/traefik/dynamic";
+/// The longest name of a container's port.
+const MAX_PORT_NAME: usize = 15;
 
 pub(super) struct Configured {
     pub objects: Vec<Value>,
@@ -63,6 +68,7 @@ pub(super) fn apply(
     builder.set_metrics();
     builder.set_ports();
     builder.set_flags();
+    objects.extend(builder.add_file_provider());
     objects.extend(builder.custom_resources());
     let mut problems = Vec::from_iter(builder.add_gateway_provider(&mut objects, gateway_resources));
 
@@ -194,6 +200,32 @@ impl Builder {
         }
     }
 
+    /// Mounts the dynamic configuration of `providers.file`, and returns its ConfigMap.
+    fn add_file_provider(&mut self) -> Option<Value> {
+        let is_enabled = take_bool(&mut self.values, "providers.file.enabled") == Some(true);
+        let watches = take_bool(&mut self.values, "providers.file.watch") != Some(false);
+        if !is_enabled {
+            return None;
+        }
+
+        // Newer charts take a map, whose JSON is YAML too.
+        let content = take_if(&mut self.values, "providers.file.content", |content| {
+            content.is_string() || content.is_object()
+        });
+        self.flags.insert(0, format!("--providers.file.directory={FILE_PROVIDER_DIRECTORY}"));
+        self.flags.insert(1, format!("--providers.file.watch={watches}"));
+        self.mount(
+            json!({"configMap": {"name": FILE_PROVIDER}}),
+            json!({"name": "traefik-extra-config", "mountPath": FILE_PROVIDER_DIRECTORY, "readOnly": true}),
+        );
+        Some(json!({
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": FILE_PROVIDER, "namespace": "kube-system"},
+            "data": {"config.yml": text(&content.unwrap_or_default())},
+        }))
+    }
+
     /// The chart always serves metrics. Here they are served once the values mention them.
     fn set_metrics(&mut self) {
         if self.values["metrics"]["prometheus"].is_object() || self.values["ports"]["metrics"].is_object() {
@@ -228,7 +260,7 @@ impl Builder {
             let port_name = name.to_lowercase();
             let mut inner = json!({"name": port_name, "containerPort": number, "protocol": protocol});
             copy_fields(&mut port, &json!({"hostPort": "hostPort", "hostIP": "hostIP"}), &mut inner);
-            append(&mut self.container["ports"], vec![inner]);
+            append(&mut self.container["ports"], vec![inner.clone()]);
 
             let mut outer =
                 json!({"name": port_name, "port": number, "targetPort": port_name, "protocol": protocol});
@@ -237,10 +269,13 @@ impl Builder {
                 &json!({"exposedPort": "port", "nodePort": "nodePort", "targetPort": "targetPort"}),
                 &mut outer,
             );
-            if take_bool(&mut port, "expose").or_else(|| take_bool(&mut port, "expose.default")) == Some(true)
-            {
-                append(&mut self.service["spec"]["ports"], vec![outer]);
+            let is_exposed = take_bool(&mut port, "expose")
+                .or_else(|| take_bool(&mut port, "expose.default"))
+                == Some(true);
+            if is_exposed {
+                append(&mut self.service["spec"]["ports"], vec![outer.clone()]);
             }
+            self.add_http3(&prefix, &mut port, inner, is_exposed.then_some(outer));
 
             if let Some(redirection) = take_redirection(&mut port, &ports) {
                 self.set_flag(&format!("{prefix}.http.redirections.entrypoint"), &redirection);
@@ -252,6 +287,35 @@ impl Builder {
             }
             self.values["ports"][name] = port;
         }
+    }
+
+    /// Serves an entry point over QUIC too, if its values say so. `inner` and `outer` are its TCP ports in the container and
+    /// in the Service.
+    fn add_http3(&mut self, prefix: &str, port: &mut Value, mut inner: Value, outer: Option<Value>) {
+        let is_enabled = take_bool(port, "http3.enabled") == Some(true);
+        let advertised = take(port, "http3.advertisedPort");
+        if !is_enabled {
+            return;
+        }
+
+        // Traefik would advertise the container's port, which clients reach only with hostNetwork.
+        let reachable = outer.as_ref().map(|outer| &outer["port"]).or(inner.get("hostPort"));
+        let advertised = advertised.or_else(|| reachable.cloned());
+        self.set_flag(&format!("{prefix}.http3"), &json!({"enabled": true, "advertisedport": advertised}));
+
+        let name = format!("{}-http3", inner.str_field("name"));
+        if let Some(mut outer) = outer {
+            overlay(
+                &mut outer,
+                &json!({"name": name, "protocol": "UDP", "port": advertised, "targetPort": inner["containerPort"]}),
+            );
+            append(&mut self.service["spec"]["ports"], vec![outer]);
+        }
+        inner["protocol"] = "UDP".into();
+        inner["name"] =
+            if name.len() <= MAX_PORT_NAME { name } else { format!("h3-{}", text(&inner["containerPort"])) }
+                .into();
+        append(&mut self.container["ports"], vec![inner]);
     }
 
     fn set_flags(&mut self) {

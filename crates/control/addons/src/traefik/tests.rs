@@ -68,6 +68,40 @@ fn the_gateway_provider_waits_for_its_crds() {
 }
 
 #[test]
+fn http3_gets_udp_ports_and_advertises_that_of_the_service() {
+    let preview =
+        preview(&["ports: {websecure: {http3: {enabled: true}}, web: {http3: {enabled: false}}}"], "");
+
+    assert_eq!(preview.problems, [""; 0]);
+    let ports = spec(&preview, "Service")["ports"].as_array().expect("ports");
+    assert_eq!(
+        ports[2..],
+        [json!({"name": "websecure-http3", "port": 443, "targetPort": 8443, "protocol": "UDP"})]
+    );
+    let deployment = spec(&preview, "Deployment").to_string();
+    for expected in ["websecure.http3=true", "websecure.http3.advertisedport=443", "websecure-http3"] {
+        assert!(deployment.contains(expected), "{expected}: {deployment}");
+    }
+    assert!(!deployment.contains("web.http3"), "{deployment}");
+}
+
+#[test]
+fn the_file_provider_reads_its_content_from_a_config_map() {
+    for (content, expected) in [("'http: {}'", "http: {}"), ("{http: {}}", r#"{"http":{}}"#)] {
+        let preview = preview(&[&format!("providers: {{file: {{enabled: true, content: {content}}}}}")], "");
+
+        assert_eq!(preview.problems, [""; 0]);
+        let map = preview.objects.iter().find(|object| object["kind"] == "ConfigMap").expect("a ConfigMap");
+        assert_eq!(map["data"]["config.yml"], expected);
+        let deployment = spec(&preview, "Deployment").to_string();
+        assert!(
+            deployment.contains("file.directory=/etc/traefik/dynamic")
+                && deployment.contains("traefik-file-provider")
+        );
+    }
+}
+
+#[test]
 fn values_of_the_wrong_shape_are_reported() {
     for values in ["gateway: 5", "gateway: {listeners: {web: [1]}}", "gatewayClass: [a]"] {
         let preview = preview(&["providers: {kubernetesGateway: {enabled: true}}", values], GATEWAY_API);

@@ -18,6 +18,7 @@ agent" with the server's URL and a token.
 %files
 %defattr(-, root, root)
 /usr/bin/skiff
+/usr/lib/modules-load.d/skiff.conf
 /usr/share/skiff
 /usr/share/bash-completion/completions/skiff
 /usr/share/fish/vendor_completions.d/skiff.fish
@@ -32,6 +33,9 @@ if [ -e /usr/local/bin/skiff ]; then
   echo "skiff: /usr/local/bin/skiff hides the packaged binary. To switch, repeat your 'skiff install' command with /usr/bin/skiff, then remove the old file." >&2
 fi
 [ -d /run/systemd/system ] || exec /usr/bin/skiff service refresh
+if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
+  echo "skiff: cannot load br_netfilter, which pods need. Install the modules of this kernel." >&2
+fi
 
 if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then
   echo "skiff: the server was not restarted. To upgrade without a snapshot, run: systemctl restart skiff-server" >&2

@@ -129,7 +129,14 @@ impl<K: Set> Controller<K> {
         let owned = controller_ref::adopt_and_release(&sets, &*stored, &pods_api, groups, wrote).await?;
 
         // A failure is returned only after the status has reported it as `ReplicaFailure`.
-        let scale = plan::scale(&set, owned.clone(), || self.related_pods(&set), self.clock.now());
+        let mut scale = plan::scale(&set, owned.clone(), || self.related_pods(&set), self.clock.now());
+        let mut after_backoff = Next::Done;
+        if matches!(scale, Scale::Create(_))
+            && let Some(backoff) = plan::rejection_backoff(&set, &pods, self.clock.now())
+        {
+            scale = Scale::Nothing;
+            after_backoff = Next::After(backoff.unsigned_abs());
+        }
         let scaled = self.scale(key, &stored, scale).await;
 
         let terminating = plan::count_terminating(&set, &selector, &pods);
@@ -141,7 +148,7 @@ impl<K: Set> Controller<K> {
         let next = self.write_status(key, &stored, status, scaled.is_err()).await?;
 
         let wait = plan::until_available(&set, &owned, now).and_then(|wait| Duration::try_from(wait).ok());
-        let next = wait.map_or(Next::Done, Next::After).or_sooner(next);
+        let next = wait.map_or(Next::Done, Next::After).or_sooner(next).or_sooner(after_backoff);
         scaled.inspect_err(|_| wiring::keep_deadline(&self.queue, key, next))?;
         Ok(next)
     }

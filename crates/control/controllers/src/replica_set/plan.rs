@@ -23,6 +23,11 @@ pub(crate) const BURST: usize = 500;
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const MAX_NAME_LENGTH: usize = 253;
 const REPLICA_FAILURE: &str = "ReplicaFailure";
+/// Besides one for each replica, so many pods may be rejected by their nodes before replacements are delayed.
+const FREE_REJECTIONS: usize = 10;
+/// Pods that were created longer ago do not count as rejected.
+const REJECTION_WINDOW: SignedDuration = SignedDuration::from_mins(30);
+const MAX_REJECTION_BACKOFF_SECONDS: i64 = 60;
 
 /// Groups pods by ownership. Terminal and terminating pods are neither counted, adopted nor released.
 pub(crate) fn group_pods(
@@ -81,6 +86,39 @@ pub(crate) fn scale(
             Scale::Delete(victims)
         }
     }
+}
+
+/// How long new pods must wait because nodes keep failing the set's pods, as for a forbidden sysctl.
+///
+/// Upstream has such a backoff only for DaemonSets. Its ReplicaSets create pods as fast as they are rejected, until the store holds
+/// thousands (kubernetes/kubernetes#72593).
+pub(crate) fn rejection_backoff(
+    set: &ReplicaSet,
+    pods: &[Arc<PartialPod>],
+    now: Timestamp,
+) -> Option<SignedDuration> {
+    let mut creations = Vec::new();
+    for pod in pods {
+        let has_reason = pod.status.as_ref().is_some_and(|status| status.reason.is_some());
+        if status::phase(pod) == "Failed"
+            && has_reason
+            && controller_ref::controller_of(&pod.metadata).map(|owner| &owner.uid)
+                == set.metadata.uid.as_ref()
+            && let Some(Time(created)) = pod.metadata.creation_timestamp
+            && now.duration_since(created) < REJECTION_WINDOW
+        {
+            creations.push(created);
+        }
+    }
+
+    // The delay doubles with each further round of replacements.
+    let replicas = usize::try_from(replicas(set)).unwrap_or(0).max(1);
+    let rounds = creations.len().checked_sub(replicas + FREE_REJECTIONS)? / replicas;
+    let delay = SignedDuration::from_secs((1_i64 << rounds.min(16)).min(MAX_REJECTION_BACKOFF_SECONDS));
+
+    // The API server's clock may be ahead of this one.
+    let elapsed = now.duration_since(creations.into_iter().max()?).abs();
+    if elapsed < delay { Some(delay - elapsed) } else { None }
 }
 
 pub(crate) fn replicas(set: &ReplicaSet) -> i32 {

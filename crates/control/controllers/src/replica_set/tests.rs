@@ -67,6 +67,25 @@ fn init_restarted(restart_policy: Value, count: i32) -> Value {
 }
 
 #[test]
+fn pods_that_nodes_keep_rejecting_are_replaced_ever_more_slowly() {
+    let backoff = |replicas: i32, count: usize, age: i64, reason: Value| {
+        let failed = json!({"metadata": {"creationTimestamp": ago(age)}, "status": {"phase": "Failed", "reason": reason}});
+        let pods = vec![pod("p", failed); count];
+        plan::rejection_backoff(&set(json!({"replicas": replicas})), &pods, now()).map(|wait| wait.as_secs())
+    };
+    let forbidden = || json!("SysctlForbidden");
+
+    assert_eq!(
+        [10, 11, 14, 1000].map(|count| backoff(1, count, 0, forbidden())),
+        [None, Some(1), Some(8), Some(60)]
+    );
+    assert_eq!([45, 60].map(|age| backoff(1, 1000, age, forbidden())), [Some(15), None]);
+    // A node that shuts down fails every replica once.
+    assert_eq!(backoff(100, 100, 0, json!("Terminated")), None);
+    assert_eq!(backoff(1, 1000, 0, Value::Null), None);
+}
+
+#[test]
 fn a_set_is_brought_to_its_size() {
     let pods = |count: usize| (0..count).map(|n| pod(&format!("p{n}"), json!({}))).collect::<Vec<_>>();
     let table = [

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use cri::messages::{AuthConfig, PullProgressResponse};
+use futures::future::BoxFuture;
 use small_code::spawn_blocking;
 
 use crate::catalog::{Catalog, Layers, RESUME_PERIOD};
@@ -150,7 +151,11 @@ impl Store {
     }
 
     /// Pulls an image and returns its ID. Dropping the future stops the pull; the next one resumes it.
-    pub async fn pull(&self, name: &str, auth: Option<&AuthConfig>) -> Result<String> {
+    pub fn pull<'a>(&'a self, name: &'a str, auth: Option<&'a AuthConfig>) -> BoxFuture<'a, Result<String>> {
+        Box::pin(self.pull_from_any_location(name, auth))
+    }
+
+    async fn pull_from_any_location(&self, name: &str, auth: Option<&AuthConfig>) -> Result<String> {
         let image = Reference::parse(name)?;
         let mut failures = Vec::new();
         for location in locations_of(&image, &self.registries, self.mirrors_only)? {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 pub use api_decode::{Decode, decode_pod_strictly};
 use api_machinery::literal_json;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, AsyncReadExt, StreamExt, stream};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ListMeta;
@@ -128,6 +129,14 @@ fn encode<T: Serialize>(object: &T) -> Result<Vec<u8>> {
 /// `serde_json::to_value` by way of text, because that would compile a second encoder for the type and all its parts.
 pub fn to_json_value(object: &impl Serialize) -> serde_json::Result<serde_json::Value> {
     literal_json::from_slice(&serde_json::to_vec(object)?)
+}
+
+/// Boxed, or each crate would compile its own copy (ADR 39).
+pub(crate) fn request_text(
+    client: &kube::Client,
+    request: http::Request<Vec<u8>>,
+) -> BoxFuture<'_, Result<String>> {
+    Box::pin(client.request_text(request))
 }
 
 pub(crate) fn map_build_error(
@@ -252,7 +261,7 @@ impl<K: Object> Api<K> {
     }
 
     async fn send<T: Decode>(&self, request: http::Request<Vec<u8>>) -> Result<T> {
-        decode(&self.client.request_text(request).await?)
+        decode(&request_text(&self.client, request).await?)
     }
 
     /// Gets an object.
@@ -418,7 +427,7 @@ impl<K: Object> Api<K> {
     /// Deletes an object, or starts its graceful deletion.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
         let request = self.collection.requests()?.delete(&segment(name)?, parameters);
-        self.client.request_text(map_build_error(request)?).await.map(drop)
+        request_text(&self.client, map_build_error(request)?).await.map(drop)
     }
 }
 
@@ -449,7 +458,7 @@ impl ListWatch {
         let build = if self.only_metadata { Request::list_metadata } else { Request::list };
         let request = map_build_error(build(self.collection.requests()?, parameters))?;
 
-        let text = self.client.request_text(accept_placeholders(request)).await?;
+        let text = request_text(&self.client, accept_placeholders(request)).await?;
         decode_list(&text, self.decode).map_err(Error::SerdeError)
     }
 

@@ -25,7 +25,7 @@ impl MetadataApi {
     }
 
     async fn send<T: Decode>(&self, request: http::Request<Vec<u8>>) -> Result<T> {
-        T::decode(&self.client.request_text(request).await?).map_err(Error::SerdeError)
+        T::decode(&crate::api::request_text(&self.client, request).await?).map_err(Error::SerdeError)
     }
 
     /// Gets the metadata of an object.

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::metrics;
 use crate::responder::{Responder, ResponderConfig};
 use crate::server::DNS_PORT;
 use crate::updates::Desired;
@@ -71,17 +72,24 @@ pub async fn run(flags: DaemonFlags, shutdown: CancellationToken) -> Result<()> 
     let port = responder.listen(!flags.no_redirect, &TaskTracker::new(), &shutdown).await?;
 
     let directory = directory_in(&flags.data_dir);
-    let listener = take_over_socket(&directory)
-        .with_context(|| format!("failed to listen in {}", directory.display()))?;
+    let listen = |name| {
+        take_over_socket(&directory, name)
+            .with_context(|| format!("failed to listen in {}", directory.display()))
+    };
+    let (for_metrics, for_updates) = (listen(metrics::SOCKET)?, listen(SOCKET)?);
     tracing::info!(port, "serving the cluster DNS");
 
-    shutdown.run_until_cancelled(follow_agents(listener, &mut responder, port)).await.unwrap_or(Ok(()))
+    tokio::select! {
+        outcome = follow_agents(for_updates, &mut responder, port) => outcome,
+        Err(error) = metrics::serve(for_metrics) => Err(error).context("failed to accept the agent's connection"),
+        () = shutdown.cancelled() => Ok(()),
+    }
 }
 
 /// A daemon that this one replaces keeps serving queries, but needs no further updates.
-fn take_over_socket(directory: &Path) -> std::io::Result<UnixListener> {
+fn take_over_socket(directory: &Path, name: &str) -> std::io::Result<UnixListener> {
     let directory = File::open(directory)?;
-    let socket = socket_in(&directory);
+    let socket = socket_in(&directory).with_file_name(name);
     match offload::fs::remove_file(&socket) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => UnixListener::bind(socket),

@@ -2,33 +2,35 @@
 //! spoofed responses. The caller limits concurrency.
 //!
 //! A server is down once it has answered neither a query nor a probe: a single slow name does not count against it.
-//! It then goes last and gets a short timeout, until it responds to the copy of a later query.
+//! It then goes last, until it responds to the copy of a later query.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
-use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf};
+use futures::stream::{self, FuturesUnordered, StreamExt as _};
+use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub};
 use offload::Mutex;
 use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::error::Elapsed;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::answer::{Transport, fit_datagram, queried_name};
 use crate::cache::Cache;
 use crate::stub_domains::StubDomains;
-use crate::wire;
+use crate::{host_view, metrics, wire};
 
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// The timeout for a server that is down.
-const DOWN_TIMEOUT: Duration = Duration::from_millis(250);
+/// A datagram is sent again after this time, since it or its response may be lost.
+const RESEND_INTERVAL: Duration = Duration::from_millis(700);
 /// A server that takes longer than this for a query also gets a probe.
 const PROBE_DELAY: Duration = Duration::from_millis(500);
 /// The most servers that are remembered as down.
@@ -71,6 +73,22 @@ impl Upstreams {
                     Vec::new()
                 }
             },
+        }
+    }
+
+    /// The servers to which systemd-resolved sends the names that belong to no VPN.
+    fn behind_stub(&self) -> Vec<SocketAddr> {
+        let Upstreams::File { except, .. } = self else { return Vec::new() };
+        match ResolvConf::read(Path::new(SYSTEMD_UPSTREAMS)) {
+            Ok(file) if file.name_servers.is_empty() => Vec::new(),
+            Ok(file) => name_servers(&file, except)
+                .into_iter()
+                .filter(|server| !is_systemd_stub(server.ip()))
+                .collect(),
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the name servers behind systemd-resolved");
+                Vec::new()
+            }
         }
     }
 }
@@ -169,38 +187,71 @@ impl Forwarder {
         let (client_id, rest) = query.split_first_chunk::<2>()?;
         let sent = [&self.fresh_id()[..], rest].concat();
 
-        let stub_servers = self.stub_domains.lock().servers_for(&queried_name(original)?).map(<[_]>::to_vec);
+        let name = queried_name(original)?;
+        let stub_servers = self.stub_domains.lock().servers_for(&name).map(<[_]>::to_vec);
+        let is_default = stub_servers.is_none();
         let servers = stub_servers.unwrap_or_else(|| self.default_servers());
-        let (down, up): (Vec<Upstream>, Vec<Upstream>) = servers
-            .into_iter()
-            .map(|server| Upstream { server, transport })
-            .partition(|upstream| self.down.lock().contains_key(upstream));
-        for upstream in &down {
-            self.recheck_down_server(*upstream, &sent, tasks);
+        let (server, mut response) = self.query_in_order(servers, &sent, transport, tasks).await?;
+
+        if is_default
+            && is_systemd_stub(server.ip())
+            && host_view::is_hosts_view(&queried_name(query)?, &response)
+        {
+            let behind = self.upstreams.behind_stub();
+            let of_network = self.query_in_order(behind, &sent, transport, tasks).await;
+            response = host_view::choose(response, of_network.map(|(_, response)| response))?;
         }
 
-        let mut last = None;
-        for upstream in up.iter().chain(&down) {
-            let response = if down.contains(upstream) {
-                self.exchange(*upstream, &sent, DOWN_TIMEOUT).await.ok().flatten()
-            } else {
-                self.exchange_and_probe(*upstream, &sent).await
-            };
-            let Some(response) = response else { continue };
-            if !wire::is_server_error(&response) {
-                last = Some(self.complete_over_tcp(*upstream, &sent, response).await);
-                break;
-            }
-            last = Some(response);
-        }
-
-        let mut response = last?;
         response[..2].copy_from_slice(client_id);
         match transport {
             // Some servers ignore the client's size, and Go's resolver then fails instead of retrying over TCP.
             Transport::Udp => fit_datagram(query, response),
             Transport::Tcp => Some(response),
         }
+    }
+
+    /// Returns the response with the server that it is from.
+    async fn query_in_order(
+        self: &Arc<Self>,
+        servers: Vec<SocketAddr>,
+        query: &[u8],
+        transport: Transport,
+        tasks: &TaskTracker,
+    ) -> Option<(SocketAddr, Vec<u8>)> {
+        let (down, up): (Vec<Upstream>, Vec<Upstream>) = servers
+            .into_iter()
+            .map(|server| Upstream { server, transport })
+            .partition(|upstream| self.down.lock().contains_key(upstream));
+        if !up.is_empty() {
+            down.iter().for_each(|upstream| self.recheck_down_server(*upstream, query, tasks));
+        }
+
+        // Those that are down are asked all at once. They get the full time, since their outage may be over.
+        let in_turn = stream::iter(up)
+            .then(|upstream| async move { (upstream, self.exchange_and_probe(upstream, query).await) });
+        let at_once: FuturesUnordered<_> = down
+            .into_iter()
+            .map(|upstream| async move { (upstream, self.query_down_server(upstream, query).await) })
+            .collect();
+        let mut responses = pin!(in_turn.chain(at_once));
+
+        let mut last = None;
+        while let Some((upstream, response)) = responses.next().await {
+            let Some(response) = response else { continue };
+            if !wire::is_server_error(&response) {
+                return Some((upstream.server, self.complete_over_tcp(upstream, query, response).await));
+            }
+            last = Some((upstream.server, response));
+        }
+        last
+    }
+
+    async fn query_down_server(&self, upstream: Upstream, query: &[u8]) -> Option<Vec<u8>> {
+        let response = self.exchange(upstream, query).await.ok().flatten();
+        if response.is_none() {
+            metrics::record_upstream_failure(upstream.server);
+        }
+        response
     }
 
     fn fresh_id(&self) -> [u8; 2] {
@@ -210,12 +261,8 @@ impl Forwarder {
     }
 
     /// One exchange. An error that comes at once, such as a closed port, is `Ok(None)`.
-    async fn exchange(
-        &self,
-        upstream: Upstream,
-        query: &[u8],
-        limit: Duration,
-    ) -> Result<Option<Vec<u8>>, Elapsed> {
+    async fn exchange(&self, upstream: Upstream, query: &[u8]) -> Result<Option<Vec<u8>>, Elapsed> {
+        let started = Instant::now();
         let Upstream { server, transport } = upstream;
         let attempt = async {
             match transport {
@@ -224,8 +271,9 @@ impl Forwarder {
             }
         };
 
-        match timeout(limit, attempt).await? {
+        match timeout(UPSTREAM_TIMEOUT, attempt).await? {
             Ok(response) => {
+                metrics::record_upstream_response(server, &response, started.elapsed());
                 if self.down.lock().remove(&upstream).is_some() {
                     tracing::info!(%server, "an upstream name server responds again");
                 }
@@ -242,13 +290,12 @@ impl Forwarder {
         let is_alive = AtomicBool::new(false);
         let probe = async {
             tokio::time::sleep(PROBE_DELAY).await;
-            let response =
-                self.exchange(upstream, &wire::root_query(self.fresh_id()), UPSTREAM_TIMEOUT).await;
+            let response = self.exchange(upstream, &wire::root_query(self.fresh_id())).await;
             is_alive.store(matches!(response, Ok(Some(_))), Ordering::Relaxed);
             std::future::pending().await
         };
         let outcome = tokio::select! {
-            outcome = self.exchange(upstream, query, UPSTREAM_TIMEOUT) => outcome,
+            outcome = self.exchange(upstream, query) => outcome,
             never = probe => never,
         };
 
@@ -269,6 +316,7 @@ impl Forwarder {
         }
         down.insert(upstream, false);
         drop(down);
+        metrics::record_upstream_failure(upstream.server);
         tracing::warn!(server = %upstream.server, "an upstream name server does not respond");
     }
 
@@ -282,7 +330,7 @@ impl Forwarder {
         let this = self.clone();
         let query = query.to_vec();
         tasks.spawn_boxed(async move {
-            if this.exchange(upstream, &query, UPSTREAM_TIMEOUT).await.is_err() {
+            if this.query_down_server(upstream, &query).await.is_none() {
                 tracing::debug!(server = %upstream.server, "an upstream name server is still down");
             }
             if let Some(is_checked) = this.down.lock().get_mut(&upstream) {
@@ -315,15 +363,18 @@ async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec
     };
     let socket = UdpSocket::bind(any).await?;
     socket.connect(upstream).await?;
-    socket.send(query).await?;
 
     let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
     loop {
-        response.clear();
-        socket.recv_buf(&mut response).await?;
-        // Other datagrams are ignored; the real response may still arrive.
-        if wire::has_id_of(&response, query) && wire::is_response(&response) {
-            return Ok(response);
+        socket.send(query).await?;
+        let resend_at = Instant::now() + RESEND_INTERVAL;
+        while let Ok(received) = timeout_at(resend_at, socket.recv_buf(&mut response)).await {
+            received?;
+            // Other datagrams are ignored; the real response may still arrive.
+            if wire::has_id_of(&response, query) && wire::is_response(&response) {
+                return Ok(response);
+            }
+            response.clear();
         }
     }
 }

@@ -120,7 +120,12 @@ async fn serve(
             active_port: rules.active_port.subscribe(),
             connection: Default::default(),
         };
-        return Err(Supervisor::new(&process, &daemon.reports).keep_running().await);
+        let supervisor = Supervisor::new(&process, &daemon.reports);
+        let directory = crate::daemon::directory_in(&daemon.data_dir);
+        tokio::select! {
+            error = supervisor.keep_running() => return Err(error),
+            never = crate::metrics::relay(&directory) => match never {},
+        }
     }
 
     let mut responder = Responder::new(config.responder.clone(), context.entropy.clone());

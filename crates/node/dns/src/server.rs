@@ -7,7 +7,7 @@ use std::time::Duration;
 use api_machinery::entropy::Entropy;
 use small_code::SpawnBoxed;
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::fair::FairConnectionLimit;
@@ -19,6 +19,7 @@ use crate::answer::{
 use crate::cache::Key;
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::forward_limit::ForwardLimit;
+use crate::metrics;
 use crate::plugins::{Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
@@ -129,8 +130,10 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: QueryHandler, tasks: TaskTra
         };
 
         let query = &buffer[..length];
+        let started = Instant::now();
         match handler.look_up(query, Transport::Udp) {
             Lookup { verdict: Verdict::Answer(bytes), rewritten: None } => {
+                metrics::record_query(query, Transport::Udp, &bytes, started.elapsed());
                 send(&socket, &bytes, client).await
             }
             Lookup { verdict: Verdict::Ignore, .. } => {}
@@ -143,6 +146,7 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: QueryHandler, tasks: TaskTra
                     let response =
                         handler.respond(lookup, &query, Transport::Udp, client.ip(), &checks).await;
                     if let Some(bytes) = response {
+                        metrics::record_query(&query, Transport::Udp, &bytes, started.elapsed());
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -181,8 +185,10 @@ async fn serve_connection(
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
+        let started = Instant::now();
         let lookup = handler.look_up(&query, Transport::Tcp);
         if let Some(bytes) = handler.respond(lookup, &query, Transport::Tcp, client, tasks).await {
+            metrics::record_query(&query, Transport::Tcp, &bytes, started.elapsed());
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -268,10 +274,15 @@ impl QueryHandler {
         let cache = self.forwarder.cache();
         let key = Key::of(original, query, transport);
         if let Some(stored) = key.as_ref().and_then(|key| cache.get(key, query)) {
+            metrics::CACHE_HITS.with([]).inc();
             return Some(stored);
         }
+        metrics::CACHE_MISSES.with([]).inc();
 
-        let _permit = self.forward_limit.try_acquire(client)?;
+        let Some(_permit) = self.forward_limit.try_acquire(client) else {
+            metrics::REJECTED.with([]).inc();
+            return None;
+        };
         // Boxed, so that the queries that the cache serves need no memory for it.
         let forward = |query| Box::pin(self.forwarder.forward_as(original, query, transport, tasks));
         match &key {

@@ -112,7 +112,18 @@ pub fn is_truncated_and_empty(response: &[u8]) -> bool {
 
 /// Whether a response reports a server failure, so that another server should be tried.
 pub fn is_server_error(response: &[u8]) -> bool {
-    response.get(3).is_some_and(|flags| SERVER_ERRORS.contains(&(flags & 0x0f)))
+    response_code(response).is_some_and(|code| SERVER_ERRORS.contains(&code))
+}
+
+/// The RCODE in the header.
+pub fn response_code(response: &[u8]) -> Option<u8> {
+    Some(response.get(3)? & 0x0f)
+}
+
+/// The type that a message's only question asks for.
+pub fn question_type(message: &[u8]) -> Option<u16> {
+    let question = question(message)?;
+    read_u16(question, question.len() - 4)
 }
 
 /// A query for the name servers of the root zone.

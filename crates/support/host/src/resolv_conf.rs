@@ -10,6 +10,8 @@ use std::path::Path;
 
 /// The host's own file.
 pub const DEFAULT_PATH: &str = "/etc/resolv.conf";
+/// Where systemd-resolved lists the servers that its stub forwards to.
+pub const SYSTEMD_UPSTREAMS: &str = "/run/systemd/resolve/resolv.conf";
 /// Resolvers use only this many name servers.
 pub const MAX_NAME_SERVERS: usize = 3;
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -81,6 +83,12 @@ impl ResolvConf {
         }
         parsed
     }
+}
+
+/// Whether systemd-resolved listens at this address.
+#[must_use]
+pub fn is_systemd_stub(address: IpAddr) -> bool {
+    [[127, 0, 0, 53], [127, 0, 0, 54]].map(IpAddr::from).contains(&address)
 }
 
 /// Adds an option such as `ndots:2`, replacing one of the same name.

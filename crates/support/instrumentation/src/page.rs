@@ -99,6 +99,12 @@ impl Page {
         self.push(labels, Value::Histogram(histogram.clone()), None)
     }
 
+    /// Adds whole families that another process has encoded.
+    pub fn add_encoded(&mut self, text: &str) {
+        self.flush();
+        self.text.push_str(text);
+    }
+
     /// The finished page.
     pub fn text(mut self) -> String {
         self.flush();

@@ -69,6 +69,34 @@ async fn a_server_that_is_down_is_skipped_until_it_responds() {
 }
 
 #[tokio::test]
+async fn a_lost_packet_fails_no_lookup() {
+    let tasks = TaskTracker::new();
+    let has_lost_one = AtomicBool::new(false);
+    let respond = move |query: &[u8]| {
+        has_lost_one.swap(true, Ordering::SeqCst).then(|| response(query, RCODE::NoError, 1))
+    };
+
+    let forwarder = forwarder(&[scripted(&tasks, LOOPBACK, respond).await]);
+    assert_eq!(look_up(&forwarder, "example.org").await, "NoError 198.51.100.1");
+}
+
+#[tokio::test]
+async fn the_only_server_gets_its_full_time_after_an_outage() {
+    let tasks = TaskTracker::new();
+    let back_since = Arc::new(std::sync::OnceLock::<tokio::time::Instant>::new());
+    let since = back_since.clone();
+    let respond = move |query: &[u8]| {
+        (since.get()?.elapsed() > std::time::Duration::from_millis(500))
+            .then(|| response(query, RCODE::NoError, 1))
+    };
+    let forwarder = forwarder(&[scripted(&tasks, LOOPBACK, respond).await]);
+    assert_eq!(forwarder.forward(&query("example.org", None), Transport::Udp, &tasks).await, None);
+
+    back_since.set(tokio::time::Instant::now()).unwrap();
+    assert_eq!(look_up(&forwarder, "example.org").await, "NoError 198.51.100.1");
+}
+
+#[tokio::test]
 async fn a_slow_name_does_not_count_against_a_server() {
     let tasks = TaskTracker::new();
     let respond = |query: &[u8]| {

@@ -1,16 +1,13 @@
 //! Reads the resolver configuration that pods inherit, and finds the name servers behind a stub resolver.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::Path;
 
-use host::resolv_conf::{DEFAULT_PATH, NameServer, ResolvConf};
+use host::resolv_conf::{DEFAULT_PATH, NameServer, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub};
 
 use crate::podspec::Resolver;
 
-/// Where systemd-resolved lists the servers that its stub forwards to.
-const SYSTEMD_UPSTREAMS: &str = "/run/systemd/resolve/resolv.conf";
-/// The same for the dnsmasq that NetworkManager runs.
+/// Where NetworkManager lists the servers that its dnsmasq forwards to.
 const NETWORK_MANAGER_UPSTREAMS: &str = "/run/NetworkManager/no-stub-resolv.conf";
 
 /// Reads the file of `resolvConf`. Like glibc, it treats a missing `/etc/resolv.conf` as empty.
@@ -30,8 +27,7 @@ pub(super) fn load(path: &Path) -> io::Result<Resolver> {
 }
 
 fn resolver_behind_stub(file: ResolvConf, read: impl Fn(&str) -> Option<ResolvConf>) -> Resolver {
-    let is_systemd =
-        |server: &NameServer| [[127, 0, 0, 53], [127, 0, 0, 54]].map(IpAddr::from).contains(&server.address);
+    let is_systemd = |server: &NameServer| is_systemd_stub(server.address);
     let upstreams =
         if file.name_servers.iter().any(is_systemd) { SYSTEMD_UPSTREAMS } else { NETWORK_MANAGER_UPSTREAMS };
 

@@ -6,6 +6,7 @@ mod debian;
 mod images;
 mod system;
 mod tidy;
+mod upstream_tables;
 mod vm;
 
 use std::path::PathBuf;
@@ -42,6 +43,11 @@ enum Task {
     },
     /// Build Skiff's own OCI image from out/bin/skiff, as out/images/skiff/skiff-image.tar
     SkiffImage,
+    /// Compare the tables of protobuf numbers, field presence and feature gates with upstream's source
+    UpstreamTables {
+        /// A checkout of kubernetes/kubernetes
+        checkout: PathBuf,
+    },
     /// Run tests that need a kernel on Debian's, in a virtual machine without KVM and without a network
     Vm(vm::Options),
 }
@@ -56,6 +62,7 @@ fn main() -> ExitCode {
                 .and_then(|()| if applications { images::build_applications(&out) } else { Ok(()) })
         }
         Task::SkiffImage => images::build_skiff(&repository().join("out/images")),
+        Task::UpstreamTables { checkout } => upstream_tables::run(&repository(), &checkout),
         Task::Vm(options) => vm::run(&repository(), &options),
     };
     match outcome {

@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn every_field_has_its_number() {
         let catalog = api_catalog::catalog();
-        for resource in catalog.iter() {
+        for resource in catalog.iter().chain(catalog.beta()) {
             assert!(MESSAGES.contains_key(&*resource.definition), "{}", resource.definition);
         }
         let mut missing = BTreeSet::new();

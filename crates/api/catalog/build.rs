@@ -45,6 +45,7 @@ fn main() {
         apply_facts(&mut definitions, &file, &text);
     }
     apply_presence(&mut definitions);
+    add_beta_kinds(&mut definitions);
 
     let mut structure = String::new();
     let mut descriptions = String::new();
@@ -196,6 +197,24 @@ fn add_lists(definitions: &mut Definitions) {
             },
         });
         definitions.insert(format!("{name}List"), list);
+    }
+}
+
+/// Copies the kinds of `src/beta.rs`, and their lists. Their fields go on referring to the types of `v1`.
+fn add_beta_kinds(definitions: &mut Definitions) {
+    for (package, kind) in [
+        ("admissionregistration", "MutatingAdmissionPolicy"),
+        ("admissionregistration", "MutatingAdmissionPolicyBinding"),
+        ("certificates", "ClusterTrustBundle"),
+        ("certificates", "PodCertificateRequest"),
+    ] {
+        let [stable, beta] =
+            ["v1", "v1beta1"].map(|version| format!("io.k8s.api.{package}.{version}.{kind}"));
+        let mut list = definitions[&format!("{stable}List")].clone();
+        list["properties"]["items"]["items"]["$ref"] = format!("#/definitions/{beta}").into();
+
+        definitions.insert(format!("{beta}List"), list);
+        definitions.insert(beta, definitions[&stable].clone());
     }
 }
 

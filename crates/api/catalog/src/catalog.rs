@@ -10,8 +10,9 @@ use api_machinery::schema::{Arena, Descriptions};
 use small_code::{CollectBTree, StableSort};
 
 use crate::{
-    admission, api_service, apiextensions, apps, autoscaling, batch, certificates, core, dra, explanations,
-    flow_control, groups, metrics, migration, networking, rbac, schemas, storage, storage_options, warnings,
+    admission, api_service, apiextensions, apps, autoscaling, batch, beta, certificates, core, dra,
+    explanations, flow_control, groups, metrics, migration, networking, rbac, schemas, storage,
+    storage_options, warnings,
 };
 
 /// Every built-in resource.
@@ -20,6 +21,7 @@ pub struct Catalog {
     resources: Vec<Arc<Resource>>,
     index: BTreeMap<(String, String, String), usize>,
     views: Vec<Arc<Resource>>,
+    beta: Vec<Arc<Resource>>,
 }
 
 static CATALOG: LazyLock<Catalog> = LazyLock::new(Catalog::build);
@@ -39,8 +41,11 @@ impl Catalog {
         };
         let index =
             resources.iter().enumerate().map(|(index, resource)| (key(resource), index)).collect_btree();
-        let views = resources.iter().filter(|resource| resource.view_of.is_some()).cloned().collect();
-        Catalog { arena, resources, index, views }
+        let beta: Vec<_> =
+            resources.iter().filter_map(|stored| beta::view_of(&arena, stored)).map(Arc::new).collect();
+        let views =
+            resources.iter().chain(&beta).filter(|resource| resource.view_of.is_some()).cloned().collect();
+        Catalog { arena, resources, index, views, beta }
     }
 
     /// The resource at `/apis/GROUP/VERSION/PLURAL`, or `/api/VERSION/PLURAL` with an empty group.
@@ -66,6 +71,11 @@ impl Catalog {
         self.views.iter().find(|resource| {
             resource.view_of.is_some_and(|view| stored.plural == view.plural && stored.group == view.group)
         })
+    }
+
+    /// The resources that are served only on request. No other method but [`Self::view_of`] returns them.
+    pub fn beta(&self) -> &[Arc<Resource>] {
+        &self.beta
     }
 
     /// All resources: groups in discovery's order, a group's preferred version first, plurals by name.

@@ -11,6 +11,7 @@ mod apps;
 pub mod at;
 mod autoscaling;
 mod batch;
+mod beta;
 mod catalog;
 mod certificates;
 mod check;

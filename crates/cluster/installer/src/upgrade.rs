@@ -327,7 +327,7 @@ impl InstalledService {
         let failure = "cannot check the version skew with the API server";
         if self.role == "agent" {
             let server = self.get_json("/version").await.context(failure)?;
-            return skew::check_node_upgrade(new, server["gitVersion"].str_or_empty());
+            return skew::check_node_upgrade(new, api_client::version::real_version(&server));
         }
 
         let nodes = self.get_json("/api/v1/nodes").await.context(failure)?;
@@ -360,8 +360,9 @@ impl InstalledService {
 
     async fn check_server_ready(&self, version: &str) -> Result<()> {
         let found = self.get_json("/version").await?;
-        if found["gitVersion"] != version {
-            bail!("the server has version {}", found["gitVersion"]);
+        let found = api_client::version::real_version(&found);
+        if found != version {
+            bail!("the server has version {found:?}");
         }
         self.get_text("/readyz").await.map(|_| ())
     }

@@ -397,7 +397,8 @@ async fn bootstrap(
             );
         }
 
-        check_skew(&client.apiserver_version().await?.git_version)?;
+        let version = client.request_text(http::Request::get("/version").body(Vec::new())?).await?;
+        check_skew(api_client::version::real_version(&serde_json::from_str(&version)?))?;
         certificates::request(&client, name, &Purpose::Client).await
     };
 

@@ -56,8 +56,12 @@ pub struct Config {
     pub min_watch_seconds: u64,
     /// The settings of the listener.
     pub serving: Serving,
-    /// The `gitVersion` of `/version`.
+    /// The server's version.
     pub git_version: String,
+    /// What `/version` says instead.
+    pub reported_version: Option<String>,
+    /// The beta APIs that are served.
+    pub beta_resources: Vec<Arc<api_machinery::resource::Resource>>,
     /// The compaction interval. Revisions that were superseded before the previous compaction are dropped.
     pub compact_every: Duration,
     /// How long Events are kept after their last write.
@@ -151,6 +155,8 @@ impl Default for Config {
             min_watch_seconds: 1800,
             serving: Serving::default(),
             git_version: api_machinery::VERSION.to_owned(),
+            reported_version: None,
+            beta_resources: Vec::new(),
             compact_every: Duration::from_secs(300),
             event_ttl: Duration::from_secs(3600),
             shared_store: false,

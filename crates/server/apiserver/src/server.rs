@@ -79,6 +79,7 @@ impl ApiServer {
             Telemetry::start(config.audit.as_ref(), config.tracing.as_ref(), &instance, &clock, &entropy);
         let telemetry = telemetry.map_err(|error| StartError::Audit(format!("{error:#}")))?;
 
+        let catalog = Catalog::new(catalog.all().chain(&config.beta_resources).cloned());
         let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
         let routes = Arc::new(Routes::new(
             config.egress,
@@ -319,6 +320,7 @@ fn build_handler(
     });
 
     let non_resource = NonResourceHandler {
+        reported_version: config.reported_version.clone(),
         dump: config.dump.clone(),
         cache: cache.clone(),
         aggregation: aggregation.clone(),

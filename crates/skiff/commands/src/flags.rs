@@ -39,6 +39,10 @@ pub struct ServerFlags {
     /// Lifetime of the server's own certificates and kubeconfigs, which are renewed while it runs
     #[arg(long, default_value = "8760h", value_parser = parse_lifetime)]
     pub certificate_lifetime: Duration,
+    /// Kubernetes version for /version to report, such as v1.36.2, so that a chart with an upper bound installs; it changes
+    /// nothing else
+    #[arg(long, value_parser = parse_reported_version, value_name = "VERSION")]
+    pub reported_version: Option<String>,
     #[command(flatten)]
     pub packaged: PackagedFlags,
     #[command(flatten)]
@@ -77,6 +81,16 @@ impl ServerFlags {
             &self.datastore,
             &self.snapshots,
         ))
+    }
+}
+
+fn parse_reported_version(text: &str) -> Result<String> {
+    let numbers: Result<Vec<u16>, _> =
+        text.strip_prefix('v').unwrap_or(text).split('.').map(str::parse).collect();
+    match numbers.as_deref() {
+        Ok([1, minor]) => Ok(format!("v1.{minor}.0")),
+        Ok([1, minor, patch]) => Ok(format!("v1.{minor}.{patch}")),
+        _ => bail!("must be of the form v1.36.2"),
     }
 }
 

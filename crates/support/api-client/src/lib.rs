@@ -41,6 +41,7 @@ mod token_file;
 pub mod tunnel;
 mod undecodable;
 mod untyped;
+pub mod version;
 pub mod workqueue;
 
 pub use api::Api;

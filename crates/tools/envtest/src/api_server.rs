@@ -28,7 +28,7 @@ pub fn remove_absent_features(words: &mut [OsString]) -> Vec<String> {
             "--feature-gates" => {
                 |name| matches!(gates::check(name, true), Err(GateError::Unsupported { .. }))
             }
-            "--runtime-config" => is_unstable_api,
+            "--runtime-config" => is_absent_api,
             _ => continue,
         };
 
@@ -46,9 +46,10 @@ pub fn remove_absent_features(words: &mut [OsString]) -> Vec<String> {
     warnings
 }
 
-fn is_unstable_api(group_version: &str) -> bool {
+fn is_absent_api(group_version: &str) -> bool {
     let version = group_version.split('/').nth(1).unwrap_or_default();
-    version.contains("alpha") || version.contains("beta")
+    (version.contains("alpha") || version.contains("beta"))
+        && !apiserver::options::runtime_config::is_implemented(group_version)
 }
 
 /// What envtest has set up for an API server.

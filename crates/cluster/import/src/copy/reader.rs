@@ -54,7 +54,7 @@ struct Reader<'a> {
 
 /// Copies what the client's user may read.
 pub async fn read(client: &Client, options: &ReadOptions<'_>) -> Result<ClusterCopy> {
-    let version = get(client, "/version", JSON).await?.str_field("gitVersion").to_owned();
+    let version = api_client::version::real_version(&get(client, "/version", JSON).await?).to_owned();
     let mut copy = ClusterCopy { version, ..ClusterCopy::default() };
     let reader = Reader { client, options, count: AtomicUsize::new(0), bytes: AtomicUsize::new(0) };
 

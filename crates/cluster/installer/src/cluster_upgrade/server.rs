@@ -15,7 +15,6 @@ use anyhow::Result;
 use api_client::failover::API_SERVER_NAME;
 use api_client::kubeconfig::Kubeconfig;
 use api_machinery::status::ApiError;
-use api_machinery::value_ext::ValueExt;
 use apiserver::cluster_upgrade::UpgradeHandler;
 use backup::Installation;
 use bytes::Bytes;
@@ -125,6 +124,6 @@ fn internal_error(error: anyhow::Error) -> ApiError {
 
 /// The version of a server that stays behind limits that of the other machines.
 async fn describe_older_server(client: &Client) -> Result<Value, CallError> {
-    let version = client.get("/version").await?.str_field("gitVersion").to_owned();
+    let version = api_client::version::real_version(&client.get("/version").await?).to_owned();
     Ok(json!(Status { version, obstacle: Some(TOO_OLD.to_owned()), ..Status::default() }))
 }

@@ -181,7 +181,12 @@ fn with_scale(scale: &Value, old: &Value, paths: &ScalePaths) -> Result<Value, A
 fn is_built_in(object: &Value) -> bool {
     let api_version = meta::api_version(object);
     let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-    api_catalog::catalog().get_kind(group, version, meta::kind(object)).is_some()
+    let (catalog, kind) = (api_catalog::catalog(), meta::kind(object));
+    catalog.get_kind(group, version, kind).is_some()
+        || catalog
+            .beta()
+            .iter()
+            .any(|beta| beta.group == group && beta.version == version && beta.kind == kind)
 }
 
 /// Sets a field by JSON pointer, creating missing parents.

@@ -36,6 +36,7 @@ pub struct NonResourceHandler {
     /// Publishes the keys of service account tokens.
     pub gate: Arc<dyn Gate>,
     pub dump: Option<Arc<dyn DumpSource>>,
+    pub reported_version: Option<String>,
     pub health: HealthChecks,
     pub openapi: OpenApi,
     /// The address and port at which clients reach this server.
@@ -54,7 +55,7 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
 
     match segments.as_slice() {
         [""] => respond_indented(call, &discovery.root, true),
-        ["version"] => respond_indented(call, &version_info(&handler.openapi.git_version), true),
+        ["version"] => respond_indented(call, &version_document(handler), true),
         ["api"] => {
             respond_with_discovery(call, || discovery.core(handler.advertised), &discovery.core_aggregated)
         }
@@ -108,6 +109,15 @@ fn respond_with_discovery(
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
+}
+
+fn version_document(handler: &NonResourceHandler) -> Value {
+    let real = &handler.openapi.git_version;
+    let Some(reported) = &handler.reported_version else { return version_info(real) };
+
+    let mut document = version_info(reported);
+    document[api_client::version::REAL_VERSION] = real.as_str().into();
+    document
 }
 
 fn version_info(text: &str) -> Value {

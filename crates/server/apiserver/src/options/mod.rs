@@ -1,5 +1,6 @@
 //! Flags of `skiff kube-apiserver`, their validation, and the files that they name.
 
+pub mod runtime_config;
 mod settings;
 
 use std::net::{IpAddr, Ipv4Addr};

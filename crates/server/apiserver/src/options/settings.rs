@@ -11,7 +11,6 @@ use transport::tls::TlsOptions;
 
 use crate::ADMISSION_PLUGINS;
 use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
-use crate::catalog::Catalog;
 use crate::config::Serving;
 use crate::gate::Methods;
 use crate::limits::Limits;
@@ -111,7 +110,7 @@ pub struct ApiserverSettings {
     #[arg(long, value_delimiter = ',', default_value = "Hostname,InternalDNS,InternalIP,ExternalDNS,ExternalIP",
         value_parser = ["Hostname", "InternalDNS", "InternalIP", "ExternalDNS", "ExternalIP"])]
     pub kubelet_preferred_address_types: Vec<String>,
-    /// GROUP/VERSION=true|false; the served APIs are fixed, so a value that differs from them is refused
+    /// GROUP/VERSION=true|false; enables admissionregistration.k8s.io/v1beta1 or certificates.k8s.io/v1beta1; other APIs are fixed
     #[arg(long, value_delimiter = ',')]
     pub runtime_config: Vec<String>,
     /// TracingConfiguration file, with the OTLP collector and the sampling rate for traces of requests
@@ -155,9 +154,6 @@ fn parse_allow_privileged(text: &str) -> Result<String> {
 impl ApiserverSettings {
     /// Validates the flags and applies them to `config`.
     pub fn apply(&self, config: crate::Config) -> Result<crate::Config> {
-        for entry in self.runtime_config.iter().filter(|entry| !entry.is_empty()) {
-            check_runtime_config(entry).with_context(|| format!("--runtime-config: {entry:?}"))?;
-        }
         ensure!(
             config.shared_store || !self.etcd_compaction_interval.is_zero(),
             "--etcd-compaction-interval: 0s needs etcd; nothing else would compact the embedded store"
@@ -175,6 +171,7 @@ impl ApiserverSettings {
             audit: self.audit.config()?,
             tracing: self.tracing_config_file.as_deref().map(read_tracing).transpose()?,
             encryption: self.encryption.load()?,
+            beta_resources: super::runtime_config::beta_resources(&self.runtime_config)?,
             ..config
         })
     }
@@ -266,35 +263,6 @@ fn is_hsts_directive(directive: &str) -> bool {
         Some(seconds) => seconds.parse::<u64>().is_ok(),
         None => matches!(directive, "includeSubDomains" | "preload"),
     }
-}
-
-/// Checks `GROUP/VERSION[/RESOURCE][=BOOLEAN]` or `api/LEVEL[=BOOLEAN]` against the built-in APIs.
-fn check_runtime_config(entry: &str) -> Result<()> {
-    let (key, value) = entry.split_once('=').unwrap_or((entry, ""));
-    let enabled =
-        value.is_empty() || field_support::flags::parse_bool(value.trim()).map_err(anyhow::Error::msg)?;
-
-    let catalog = Catalog::built_in();
-    let serves = |group: &str, version: &str, plural: Option<&str>| {
-        catalog.all().any(|api| {
-            api.group == group && api.version == version && plural.is_none_or(|name| api.plural == name)
-        })
-    };
-    let served = match key.trim().split('/').collect::<Vec<_>>()[..] {
-        ["api", "all"] if enabled => {
-            tracing::warn!("--runtime-config: api/all has no effect: no alpha or beta APIs are served");
-            true
-        }
-        ["api", "all" | "ga" | "v1"] | ["v1"] => true,
-        ["api", "alpha" | "beta"] => false,
-        [group, version] => serves(group, version, None),
-        [group, version, plural] => serves(group, version, Some(plural)),
-        _ => return Err(anyhow!("expected GROUP/VERSION=true or GROUP/VERSION=false")),
-    };
-
-    ensure!(served || !enabled, "this API is not implemented; only stable versions are served");
-    ensure!(enabled || !served, "built-in APIs cannot be disabled");
-    Ok(())
 }
 
 fn read_tracing(path: &Path) -> Result<traces::TracingConfig> {

@@ -16,3 +16,4 @@ pub mod linearizability;
 pub mod operators;
 pub mod streams;
 pub mod tunnel;
+mod versions;

@@ -16,6 +16,7 @@ mod privileges;
 mod programs;
 mod ranges;
 mod setup;
+mod shared_host;
 
 pub use command::{
     CheckConfigFlags, at_start, check_config, check_local_cluster, container_problems, firewall_problems,

@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
+use host::containers::installed;
 use host::damage::{self, FileError, Format};
 use host::process::Daemon;
 use offload::PathExt;
@@ -158,8 +159,10 @@ impl BuiltinRuntime {
         let registries = self.registries_file.as_ref().map(|path| (path, offload::fs::read(path).ok()));
         let variables = INHERITED_VARIABLES.map(std::env::var_os);
         let proxies = proxy::desired_variables();
+        let handlers = installed::all_runtimes();
 
-        let inputs = format!("{binary:?} {registries:?} {} {variables:?} {proxies:?}", self.mirrors_only);
+        let inputs =
+            format!("{binary:?} {registries:?} {} {variables:?} {proxies:?} {handlers:?}", self.mirrors_only);
         format!("{:x}", Sha256::digest(inputs))
     }
 }
@@ -191,6 +194,9 @@ fn render_arguments(config: &Config, daemon: &RuntimeDaemon) -> Vec<String> {
     }
     for handler in &config.builtin.handlers {
         add("--runtime-handler", &format!("{}={}", handler.name, handler.program));
+    }
+    if config.managed.nonroot_devices {
+        arguments.push("--nonroot-devices".to_owned());
     }
     arguments
 }

@@ -61,8 +61,8 @@ pub fn check(objects: &Objects, settings: &Settings) -> Vec<Concern> {
         Concern::about(
             &dependents.on_runtimes,
             "These would not start on a node that lacks the handler of their RuntimeClass",
-            "Set `runtime-handler: NAME=PROGRAM` on their nodes, as in nvidia=nvidia-container-runtime. A containerd shim \
-             needs container-runtime: containerd and a drop-in.",
+            "Skiff finds NVIDIA's runtime by itself, but that needs runc, which k3s had bundled: install it on those nodes. For \
+             another program, set `runtime-handler: NAME=PROGRAM`. A containerd shim needs container-runtime: containerd and a drop-in.",
         ),
         Concern::about(
             &dependents.on_images,

@@ -29,7 +29,9 @@ use crate::podspec::PodCgroupNames;
 
 pub use self::endpoints::{EnabledEndpoints, LocalListeners};
 pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
-pub use self::runtime::{BuiltinSettings, RuntimeHandler, RuntimeKind};
+pub use self::runtime::{
+    BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind,
+};
 pub use self::timing::Timing;
 pub use crate::cpu_set::CpuSet;
 
@@ -85,9 +87,9 @@ pub struct Config {
     pub runtime_kind: RuntimeKind,
     /// The settings of the built-in runtime.
     pub builtin: BuiltinSettings,
-    /// The containerd executable.
-    pub containerd: PathBuf,
-    /// Registry settings and drop-ins for that containerd.
+    /// The settings of whichever runtime Skiff runs.
+    pub managed: ManagedSettings,
+    /// Registry settings and drop-ins for Skiff's containerd.
     pub containerd_additions: crate::containerd_config::ContainerdAdditions,
     /// Programs that other components need for pods to work. The node is not Ready without them.
     pub required_programs: Vec<PathBuf>,
@@ -209,7 +211,7 @@ impl Config {
             runtime_endpoint: None,
             runtime_kind: RuntimeKind::Containerd,
             builtin: BuiltinSettings::default(),
-            containerd: "containerd".into(),
+            managed: ManagedSettings::default(),
             containerd_additions: Default::default(),
             required_programs: Vec::new(),
             network_problem: None,

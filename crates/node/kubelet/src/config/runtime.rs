@@ -3,6 +3,8 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use host::containers::installed::{self, InstalledRuntime};
+
 use serde::{Deserialize, Serialize};
 
 /// A container runtime that the kubelet starts and supervises.
@@ -64,4 +66,38 @@ pub struct BuiltinSettings {
     pub registries_file: Option<PathBuf>,
     /// A registry that has mirrors is never contacted itself.
     pub mirrors_only: bool,
+}
+
+/// The label of a Node that has found NVIDIA's runtime. Servers create the RuntimeClass when they see it.
+pub const NVIDIA_RUNTIME_LABEL: &str = "skiff.dev/nvidia-runtime";
+
+/// The programs and handlers of the runtimes that Skiff runs.
+#[derive(Debug, Clone)]
+pub struct ManagedSettings {
+    /// The containerd executable.
+    pub containerd: PathBuf,
+    /// A container's devices belong to its user and group.
+    pub nonroot_devices: bool,
+    /// The installed OCI runtimes that become handlers without being configured.
+    pub found: Vec<InstalledRuntime>,
+    /// containerd's handler for pods without a RuntimeClass, if it is not runc.
+    pub default_handler: Option<String>,
+}
+
+impl Default for ManagedSettings {
+    fn default() -> Self {
+        Self {
+            containerd: "containerd".into(),
+            nonroot_devices: false,
+            found: Vec::new(),
+            default_handler: None,
+        }
+    }
+}
+
+impl ManagedSettings {
+    /// Whether NVIDIA's runtime is installed.
+    pub fn has_nvidia_runtime(&self) -> bool {
+        self.found.iter().any(|runtime| runtime.handler == installed::NVIDIA)
+    }
 }

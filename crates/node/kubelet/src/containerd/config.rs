@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 
+use crate::config::ManagedSettings;
 use crate::containerd_config::quote;
 use crate::paths::cni_config_dir_in;
 use crate::runtime_daemon::{RuntimeDaemon, socket_path};
@@ -125,7 +126,7 @@ pub struct HostCapabilities {
 
 /// The configuration file's text.
 #[must_use]
-pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
+pub fn render(layout: &Layout, facts: &HostCapabilities, settings: &ManagedSettings) -> String {
     let path = |path: &Path| quote(&path.to_string_lossy());
     let mut text = String::from("# Written by skiff at each start; changes are lost.\nversion = 2\n");
     let mut line = |line: String| writeln!(text, "{line}").expect("writing to a string");
@@ -153,15 +154,24 @@ pub fn render(layout: &Layout, facts: &HostCapabilities) -> String {
     if facts.huge_pages {
         line("disable_hugetlb_controller = false".into());
     }
+    if settings.nonroot_devices {
+        line("device_ownership_from_security_context = true".into());
+    }
 
     line("[plugins.\"io.containerd.grpc.v1.cri\".containerd]".into());
     line(format!("snapshotter = {}", quote(facts.snapshotter)));
-    line("default_runtime_name = \"runc\"".into());
-    line("[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.runc]".into());
-    line("runtime_type = \"io.containerd.runc.v2\"".into());
-    line("[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.runc.options]".into());
+    line(format!("default_runtime_name = {}", quote(settings.default_handler.as_deref().unwrap_or("runc"))));
     let by_systemd = facts.cgroup_driver == Driver::Systemd;
-    line(if by_systemd { SYSTEMD } else { "SystemdCgroup = false" }.into());
+    let found = settings.found.iter().map(|runtime| (runtime.handler, Some(&runtime.program)));
+    for (handler, program) in [("runc", None)].into_iter().chain(found) {
+        line(format!("[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.{handler}]"));
+        line("runtime_type = \"io.containerd.runc.v2\"".into());
+        line(format!("[plugins.\"io.containerd.grpc.v1.cri\".containerd.runtimes.{handler}.options]"));
+        line(if by_systemd { SYSTEMD } else { "SystemdCgroup = false" }.into());
+        if let Some(program) = program {
+            line(format!("BinaryName = {}", path(program)));
+        }
+    }
 
     line("[plugins.\"io.containerd.grpc.v1.cri\".cni]".into());
     let plugins = path(&facts.cni_plugins);
@@ -199,12 +209,34 @@ mod tests {
     #[test]
     fn everything_is_under_the_data_directory() {
         let layout = Layout::under(Path::new("/var/lib/skiff"));
-        let text = render(&layout, &facts());
+        let text = render(&layout, &facts(), &ManagedSettings::default());
         for line in text.lines().filter(|line| line.contains("root =") || line.contains("state =")) {
             assert!(line.contains("\"/var/lib/skiff/agent/containerd/"), "{line}");
         }
         assert!(text.contains("restrict_oom_score_adj = true"));
         assert!(text.contains("address = \"/var/lib/skiff/agent/containerd/containerd.sock\""));
+    }
+
+    #[test]
+    fn found_runtimes_and_the_flags_become_settings() {
+        let nvidia =
+            host::containers::installed::InstalledRuntime { handler: "nvidia", program: "/bin/n".into() };
+        let settings = ManagedSettings {
+            nonroot_devices: true,
+            found: vec![nvidia],
+            default_handler: Some("nvidia".into()),
+            ..ManagedSettings::default()
+        };
+        let facts = HostCapabilities { cgroup_driver: Driver::Systemd, ..facts() };
+
+        let text = render(&Layout::under(Path::new("/d")), &facts, &settings);
+        for expected in [
+            "device_ownership_from_security_context = true",
+            "default_runtime_name = \"nvidia\"",
+            "runtimes.nvidia.options]\nSystemdCgroup = true\nBinaryName = \"/bin/n\"\n",
+        ] {
+            assert!(text.contains(expected), "{expected}\n{text}");
+        }
     }
 
     #[test]
@@ -227,7 +259,8 @@ mod tests {
         for (has_bin_dirs, expected) in
             [(false, r#"bin_dir = "/usr/lib/cni""#), (true, r#"bin_dirs = ["/usr/lib/cni"]"#)]
         {
-            let text = render(&layout, &HostCapabilities { has_bin_dirs, ..facts() });
+            let text =
+                render(&layout, &HostCapabilities { has_bin_dirs, ..facts() }, &ManagedSettings::default());
             assert_eq!(
                 text.lines().filter(|line| line.starts_with("bin_dir")).collect::<Vec<_>>(),
                 [expected]

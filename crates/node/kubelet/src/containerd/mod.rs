@@ -18,6 +18,7 @@ pub use config::{HostCapabilities, Layout};
 pub(crate) use networks::SandboxNetworks;
 
 use crate::archive::{PAUSE_IMAGE, pause_image};
+use crate::config::ManagedSettings;
 use crate::containerd_config::ContainerdAdditions;
 use crate::image_archives::{ImageLoader, ctr_import};
 use crate::runtime_daemon::{DaemonError, proxy, write_private};
@@ -29,6 +30,7 @@ pub struct Containerd {
     facts: HostCapabilities,
     program: PathBuf,
     additions: ContainerdAdditions,
+    settings: ManagedSettings,
     keeps_configuration: bool,
 }
 
@@ -62,6 +64,7 @@ impl Containerd {
             facts,
             program,
             additions: ContainerdAdditions::default(),
+            settings: ManagedSettings::default(),
             keeps_configuration: false,
         })
     }
@@ -85,6 +88,13 @@ impl Containerd {
     #[must_use]
     pub fn with_additions(mut self, additions: ContainerdAdditions) -> Self {
         self.additions = additions;
+        self
+    }
+
+    /// Adds the handlers that were found, and what the node's flags ask for.
+    #[must_use]
+    pub fn with_settings(mut self, settings: ManagedSettings) -> Self {
+        self.settings = settings;
         self
     }
 
@@ -136,7 +146,13 @@ impl Containerd {
         let has_bin_dirs =
             self.has_bin_dirs().await.unwrap_or_else(|_| self.current_configuration().contains("bin_dirs"));
         let facts = HostCapabilities { has_bin_dirs, ..self.facts.clone() };
-        Ok(self.additions.merge(config::render(&self.layout, &facts), &self.layout.registry_hosts()))
+
+        // A drop-in replaces a handler that was found as a whole: its shim may take other options.
+        let mut settings = self.settings.clone();
+        settings.found.retain(|runtime| !self.additions.defines_runtime(runtime.handler));
+        Ok(self
+            .additions
+            .merge(config::render(&self.layout, &facts, &settings), &self.layout.registry_hosts()))
     }
 
     /// Whether the program knows `bin_dirs`, which replaces `bin_dir` from containerd 2.1 on.

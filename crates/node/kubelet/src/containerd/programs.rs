@@ -19,10 +19,10 @@ pub(crate) fn runc_shim(containerd: &Path) -> PathBuf {
 
 /// Whether containerd and its helpers are installed.
 pub(crate) fn are_installed(config: &Config) -> bool {
-    let mut programs = vec![config.containerd.clone(), "ctr".into()];
+    let mut programs = vec![config.managed.containerd.clone(), "ctr".into()];
     // Drop-ins may name other helpers than these.
     if !config.data_dir.join("agent/etc/containerd").is_present() {
-        programs.extend([runc_shim(&config.containerd), "runc".into()]);
+        programs.extend([runc_shim(&config.managed.containerd), "runc".into()]);
         if !config.external_cni {
             programs.extend(CNI_PLUGINS.map(|plugin| config.cni_plugins.join(plugin)));
         }

@@ -59,6 +59,18 @@ impl DropInSetting {
     }
 }
 
+impl super::ContainerdAdditions {
+    /// Whether a drop-in defines this handler.
+    pub(crate) fn defines_runtime(&self, name: &str) -> bool {
+        let key = runtime_key(name, &["runtime_type"]);
+        self.drop_ins.iter().any(|setting| setting.key == key)
+    }
+
+    pub(crate) fn sets_default_runtime(&self) -> bool {
+        self.drop_ins.iter().any(|setting| setting.is_cri(&["containerd", "default_runtime_name"]))
+    }
+}
+
 /// The rest of a key in the CRI plugin's section.
 fn in_cri(key: &[String]) -> Option<Vec<&str>> {
     let key: Vec<&str> = key.iter().map(String::as_str).collect();

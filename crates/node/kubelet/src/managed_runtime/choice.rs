@@ -198,7 +198,7 @@ mod tests {
     async fn a_node_stays_on_its_runtime() {
         let data = tempfile::tempdir().expect("a directory");
         let mut config = Config::new("node-1", data.path());
-        config.containerd = "/no/containerd".into();
+        config.managed.containerd = "/no/containerd".into();
         assert_eq!(default_runtime(&config).expect("a new node"), RuntimeKind::Builtin);
         std::fs::create_dir_all(Layout::under(data.path()).directory).expect("a directory");
         assert_eq!(default_runtime(&config).expect("an upgraded node"), RuntimeKind::Containerd);

@@ -70,9 +70,11 @@ fn configure_containerd(config: &Config) -> Result<Containerd, DaemonError> {
         None => config.cni_plugins.clone(),
     };
 
-    let containerd = Containerd::new(&config.configured_data_dir, config.containerd.clone(), plugins)?
-        .with_additions(config.containerd_additions.clone())
-        .with_cgroup_driver(config.cgroup_driver);
+    let containerd =
+        Containerd::new(&config.configured_data_dir, config.managed.containerd.clone(), plugins)?
+            .with_additions(config.containerd_additions.clone())
+            .with_settings(config.managed.clone())
+            .with_cgroup_driver(config.cgroup_driver);
     Ok(if config.external_cni { containerd.with_external_cni() } else { containerd })
 }
 
@@ -93,9 +95,10 @@ impl ManagedRuntime {
             Some(RuntimeKind::Builtin) => Ok(BuiltinRuntime::as_last_started(data_dir)?.map(Self::Builtin)),
             Some(RuntimeKind::Containerd) if layout.config_file().is_present() => {
                 let defaults = Config::new("", data_dir);
-                let containerd = Containerd::new(data_dir, defaults.containerd, defaults.cni_plugins)?
-                    .with_cgroup_driver(layout.cgroup_driver())
-                    .with_existing_configuration();
+                let containerd =
+                    Containerd::new(data_dir, defaults.managed.containerd, defaults.cni_plugins)?
+                        .with_cgroup_driver(layout.cgroup_driver())
+                        .with_existing_configuration();
                 Ok(Some(Self::Containerd(containerd)))
             }
             _ => Ok(None),

@@ -8,7 +8,7 @@ use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
 
 use super::cloud::{self, PROVIDED_IP_ANNOTATION};
-use crate::config::Config;
+use crate::config::{Config, NVIDIA_RUNTIME_LABEL};
 
 /// Upstream's controller manager attaches volumes only to nodes with this annotation.
 pub(super) const CONTROLLER_ATTACHES: &str = "volumes.kubernetes.io/controller-managed-attach-detach";
@@ -48,6 +48,12 @@ pub(super) fn patch(config: &Config, machine: &Machine, stored: &ObjectMeta) -> 
         }
     }
 
+    let stored_value = stored.labels.as_ref().and_then(|labels| labels.get(NVIDIA_RUNTIME_LABEL));
+    let value = config.managed.has_nvidia_runtime().then_some("true");
+    if config.runtime_endpoint.is_none() && stored_value.map(String::as_str) != value {
+        patch["labels"][NVIDIA_RUNTIME_LABEL] = json!(value);
+    }
+
     // The cloud controller manager reports only these addresses, so they must follow `--node-ip`.
     let provided = cloud::annotations(config).and_then(|mut all| all.remove(PROVIDED_IP_ANNOTATION));
     if config.external_cloud && annotation(stored, PROVIDED_IP_ANNOTATION) != provided.as_deref() {
@@ -77,6 +83,21 @@ mod tests {
         assert_eq!(patch_for(&["192.0.2.1"]), None);
         assert_eq!(patch_for(&["192.0.2.2", "2001:db8::2"]), annotated(json!("192.0.2.2,2001:db8::2")));
         assert_eq!(patch_for(&[]), annotated(Value::Null));
+    }
+
+    #[test]
+    fn the_label_of_nvidias_runtime_goes_with_the_runtime() {
+        let stored = json!({"labels": {"kubernetes.io/os": "linux", NVIDIA_RUNTIME_LABEL: "true"}});
+        let stored: ObjectMeta = serde_json::from_value(stored).expect("metadata");
+        let mut config = Config::new("n", "/d");
+        assert_eq!(
+            patch(&config, &Machine::default(), &stored),
+            Some(json!({"labels": {NVIDIA_RUNTIME_LABEL: null}}))
+        );
+
+        // Skiff does not know the handlers of an external runtime, so the label is then the administrator's.
+        config.runtime_endpoint = Some("/r.sock".into());
+        assert_eq!(patch(&config, &Machine::default(), &stored), None);
     }
 
     #[test]

@@ -34,9 +34,9 @@ pub(super) fn unmet(
             programs.extend(config.builtin.oci_runtime.iter().map(PathBuf::from));
             problems.extend(read_only_cgroups());
         }
-        None => programs.push(config.containerd.clone()),
+        None => programs.push(config.managed.containerd.clone()),
         Some(status) => {
-            programs.extend(runtime_programs(&status_info(status, "config"), &config.containerd));
+            programs.extend(runtime_programs(&status_info(status, "config"), &config.managed.containerd));
             problems.extend(cni_problem(config, status));
             if !imported && !images.iter().any(|image| image.repo_tags.iter().any(|tag| tag == PAUSE_IMAGE)) {
                 problems.push("the sandbox image has not been imported yet".to_owned());

@@ -77,7 +77,7 @@ impl RegistryFlags {
             );
         }
 
-        for warning in additions.verify(&crate::Config::new("", data_dir).containerd).await? {
+        for warning in additions.verify(&crate::Config::new("", data_dir).managed.containerd).await? {
             tracing::warn!("{warning}");
         }
         Ok(())

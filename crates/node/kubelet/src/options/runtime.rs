@@ -2,6 +2,7 @@
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
+use host::containers::installed;
 
 use crate::config::{Config, RuntimeHandler, RuntimeKind};
 use crate::managed_runtime::choice;
@@ -16,9 +17,15 @@ pub struct RuntimeFlags {
     /// OCI runtime, such as runc or crun, with which the built-in runtime starts pods that have no RuntimeClass
     #[arg(long, value_name = "PROGRAM", value_parser = parse_program)]
     pub oci_runtime: Option<String>,
-    /// OCI runtime for a RuntimeClass handler of the built-in runtime; runc, crun and runsc are found in PATH without it
+    /// OCI runtime for a RuntimeClass handler of the built-in runtime; runc, crun, runsc and NVIDIA's are found without it
     #[arg(long, value_name = "NAME=PROGRAM", value_parser = parse_handler)]
     pub runtime_handler: Vec<RuntimeHandler>,
+    /// Handler for pods that have no RuntimeClass, such as nvidia or crun; runc stands for the runtime's own default
+    #[arg(long, value_name = "NAME")]
+    pub default_runtime: Option<String>,
+    /// Give the devices of device plugins, and raw block volumes, to a container's runAsUser and runAsGroup
+    #[arg(long)]
+    pub nonroot_devices: bool,
 }
 
 impl RuntimeFlags {
@@ -66,8 +73,63 @@ impl RuntimeFlags {
 
         config.builtin.oci_runtime = self.oci_runtime.clone();
         config.builtin.handlers = self.runtime_handler.clone();
-        Ok(())
+
+        let default_handler = self.default_runtime.as_deref().filter(|name| !matches!(*name, "" | "runc"));
+        if config.runtime_endpoint.is_some() {
+            ensure!(
+                default_handler.is_none() && !self.nonroot_devices,
+                "--default-runtime and --nonroot-devices do not apply to --container-runtime-endpoint; set their \
+                 equivalents in that runtime's own configuration"
+            );
+            return Ok(());
+        }
+
+        config.managed.nonroot_devices = self.nonroot_devices;
+        config.managed.found = if config.runs_builtin_runtime() {
+            installed::all_runtimes()
+        } else {
+            installed::nvidia_runtimes()
+        };
+        match default_handler {
+            Some(name) => {
+                set_default_handler(config, name).with_context(|| format!("--default-runtime {name}"))
+            }
+            None => Ok(()),
+        }
     }
+}
+
+fn set_default_handler(config: &mut Config, name: &str) -> Result<()> {
+    let installed = installed::all_runtimes().into_iter().find(|runtime| runtime.handler == name);
+
+    if config.runs_builtin_runtime() {
+        ensure!(config.builtin.oci_runtime.is_none(), "cannot be combined with --oci-runtime");
+        let configured = config.builtin.handlers.iter().find(|handler| handler.name == name);
+        config.builtin.oci_runtime = Some(match (configured, installed) {
+            (Some(handler), _) => handler.program.clone(),
+            (None, Some(runtime)) => runtime.program.to_string_lossy().into_owned(),
+            (None, None) => {
+                bail!("no such runtime is installed; install it, or name it with --runtime-handler")
+            }
+        });
+        return Ok(());
+    }
+
+    ensure!(
+        !config.containerd_additions.sets_default_runtime(),
+        "cannot be combined with default_runtime_name in a containerd drop-in"
+    );
+    if !config.containerd_additions.defines_runtime(name) {
+        // gVisor needs a shim of its own.
+        let runtime = installed.filter(|runtime| runtime.handler != "runsc");
+        let runtime = runtime
+            .context("no such runtime is installed; install it, or define it in a containerd drop-in")?;
+        if !config.managed.found.contains(&runtime) {
+            config.managed.found.push(runtime);
+        }
+    }
+    config.managed.default_handler = Some(name.to_owned());
+    Ok(())
 }
 
 fn parse_program(text: &str) -> Result<String> {
@@ -105,7 +167,7 @@ mod tests {
         apply("--container-runtime builtin --runtime-handler a=/opt/a", &mut config).expect("valid");
         assert_eq!(config.builtin.handlers[0].program, "/opt/a");
         let assert_refused = |config: &Config, line: &str, expected: &str| {
-            let error = apply(line, &mut config.clone()).expect_err(line).to_string();
+            let error = format!("{:#}", apply(line, &mut config.clone()).expect_err(line));
             assert!(error.contains(expected), "{line}: {error}");
         };
         assert_refused(&config, "--container-runtime containerd --oci-runtime crun", "only apply to");
@@ -118,6 +180,14 @@ mod tests {
             "twice",
         );
 
+        assert_refused(&config, "--container-runtime builtin --default-runtime b", "no such runtime");
+        assert_refused(&config, "--container-runtime containerd --default-runtime b", "no such runtime");
+        assert_refused(
+            &config,
+            "--container-runtime builtin --default-runtime b --oci-runtime c",
+            "combined",
+        );
+
         let drop_ins = data.path().join("agent/etc/containerd/config.toml.d");
         std::fs::create_dir_all(&drop_ins).expect("a directory");
         std::fs::write(drop_ins.join("a.toml"), "oom_score = 1\n").expect("a file");
@@ -125,5 +195,18 @@ mod tests {
         assert_refused(&config, "--container-runtime builtin", "a.toml: line 1");
         config.runtime_endpoint = Some("/r.sock".into());
         assert_refused(&config, "--container-runtime containerd", "only one of them");
+        assert_refused(&config, "--nonroot-devices", "own configuration");
+    }
+
+    #[test]
+    fn the_default_runtime_is_a_handler_and_runc_changes_nothing() {
+        let data = tempfile::tempdir().expect("a directory");
+        for (name, program) in [("a", Some("/opt/a")), ("runc", None)] {
+            let mut config = Config::new("node-1", data.path());
+            let line =
+                format!("--container-runtime builtin --runtime-handler a=/opt/a --default-runtime {name}");
+            apply(&line, &mut config).expect("valid");
+            assert_eq!(config.builtin.oci_runtime.as_deref(), program);
+        }
     }
 }

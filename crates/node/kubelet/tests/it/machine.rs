@@ -62,9 +62,10 @@ impl Machine {
             assert!(out.join(directory).exists(), "out/{directory} is missing: run scripts/setup --tests");
             path += &format!("{}:", out.join(directory).display());
         }
-        self.config.containerd = self.config.data_dir.join("containerd-wrapper");
+        self.config.managed.containerd = self.config.data_dir.join("containerd-wrapper");
         let wrapper = format!("#!/bin/sh\nPATH=\"{path}$PATH\"\nexec containerd \"$@\"\n");
-        host::files::write_atomic(&self.config.containerd, wrapper.as_bytes(), 0o755).expect("a wrapper");
+        host::files::write_atomic(&self.config.managed.containerd, wrapper.as_bytes(), 0o755)
+            .expect("a wrapper");
     }
 
     /// A client of the machine's container runtime.

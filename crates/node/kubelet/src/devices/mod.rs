@@ -43,7 +43,7 @@ use crate::runtime::{POD_UID, Runtime};
 #[cfg(test)]
 pub(crate) use self::allocations::Amount;
 pub(crate) use self::allocations::{AllocationError, Amounts};
-pub(crate) use self::run_options::DeviceRunOptions;
+pub(crate) use self::run_options::{CdiUse, DeviceRunOptions};
 
 /// How long after a kubelet start pods wait for plugins to register again.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);

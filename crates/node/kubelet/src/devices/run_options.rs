@@ -10,8 +10,37 @@ use super::messages::ContainerAllocateResponse;
 /// the pod's author.
 pub(super) const DEVICES_ANNOTATION: &str = "skiff.dev/devices";
 
+const CDI_ANNOTATION_PREFIX: &str = "cdi.k8s.io/";
+
+/// How much a container's device plugins depend on a runtime that supports CDI.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CdiUse {
+    #[default]
+    None,
+    /// Plugins that serve old runtimes too describe their devices in both ways.
+    BesideOtherSettings,
+    /// A plugin has described its devices in no other way.
+    Only,
+}
+
+impl CdiUse {
+    fn of(response: &ContainerAllocateResponse) -> Self {
+        let ContainerAllocateResponse { envs, mounts, devices, annotations, cdi_devices } = response;
+        let has_others =
+            !(envs.is_empty() && mounts.is_empty() && devices.is_empty() && annotations.is_empty());
+        if cdi_devices.is_empty() && !annotations.keys().any(|key| key.starts_with(CDI_ANNOTATION_PREFIX)) {
+            Self::None
+        } else if has_others {
+            Self::BesideOtherSettings
+        } else {
+            Self::Only
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct DeviceRunOptions {
+    pub cdi_use: CdiUse,
     merged: ContainerAllocateResponse,
     checkpoint: Option<String>,
 }
@@ -23,7 +52,9 @@ impl DeviceRunOptions {
         checkpoint: Option<String>,
     ) -> Self {
         let mut merged = ContainerAllocateResponse::default();
+        let mut cdi_use = CdiUse::None;
         for response in responses {
+            cdi_use = cdi_use.max(CdiUse::of(response));
             insert_missing(&mut merged.envs, &response.envs);
             insert_missing(&mut merged.annotations, &response.annotations);
 
@@ -42,7 +73,7 @@ impl DeviceRunOptions {
             additional.retain(|device| !merged.cdi_devices.contains(device));
             merged.cdi_devices.extend(additional);
         }
-        Self { merged, checkpoint }
+        Self { cdi_use, merged, checkpoint }
     }
 
     /// Adds the plugins' variables to an environment. The pod's own take precedence.
@@ -94,6 +125,25 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn one_plugin_that_gives_only_cdi_devices_makes_the_container_depend_on_cdi() {
+        let classic = json!({"envs": {"A": "1"}});
+        let both = json!({"envs": {"A": "1"}, "cdi_devices": [{"name": "example.com/gpu=1"}]});
+        let annotated = json!({"annotations": {"cdi.k8s.io/a": "example.com/gpu=1"}});
+        let only = json!({"cdi_devices": [{"name": "example.com/gpu=1"}]});
+
+        for (responses, expected) in [
+            (json!([classic]), CdiUse::None),
+            (json!([both, classic]), CdiUse::BesideOtherSettings),
+            (json!([annotated]), CdiUse::BesideOtherSettings),
+            (json!([only, classic]), CdiUse::Only),
+        ] {
+            let responses: Vec<ContainerAllocateResponse> =
+                serde_json::from_value(responses).expect("responses");
+            assert_eq!(DeviceRunOptions::new(responses.iter(), None).cdi_use, expected);
+        }
+    }
 
     #[test]
     fn the_first_plugin_and_the_pod_spec_take_precedence() {

@@ -8,6 +8,7 @@ use host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
+use crate::devices::CdiUse;
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::pod::find_container;
@@ -94,6 +95,7 @@ impl RuntimeManager {
 
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
         let run_options = self.devices.run_options(pod, &container.name).await.map_err(config_error)?;
+        self.check_cdi_of_plugins(pod, container, run_options.cdi_use).await.map_err(config_error)?;
         let env = run_options.environment(env);
         let parts = MountParts {
             env: &env,
@@ -179,6 +181,26 @@ impl RuntimeManager {
             return Ok(());
         }
         self.run_post_start_hook(pod, container, &id, start).await
+    }
+
+    /// A runtime without CDI would start the container without the devices, and without an error.
+    async fn check_cdi_of_plugins(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        cdi_use: CdiUse,
+    ) -> Result<(), ConfigError> {
+        if cdi_use == CdiUse::None {
+            return Ok(());
+        }
+        let Err(error) = crate::dra::cdi::check_runtime(self.runtime.as_ref()).await else { return Ok(()) };
+        if cdi_use == CdiUse::Only {
+            return Err(ConfigError::caused_by(error));
+        }
+
+        let note = format!("The container may lack devices of its device plugin: {error}");
+        self.events.container_event(pod, &container.name, EventType::Warning, "CDIDevicesIgnored", note);
+        Ok(())
     }
 
     async fn add_claimed_devices(

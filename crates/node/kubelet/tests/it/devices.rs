@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use grpc::{Connection, Service};
+use kubelet::config::RuntimeKind;
+use kubelet::containerd_config::ContainerdAdditions;
 use kubelet::csi::messages::PluginInfo;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
@@ -90,6 +92,50 @@ async fn end(machine: Machine, pods: &[&str]) {
 
 fn read(directory: &Path, name: &str) -> String {
     std::fs::read_to_string(directory.join(name)).unwrap_or_default()
+}
+
+#[test]
+fn cdi_devices_are_not_dropped_silently() {
+    isolated("devices::cdi_devices_are_not_dropped_silently", || {
+        block_on(async {
+            // containerd 1.6 has no CDI, and the drop-in makes later versions lack it too.
+            let (_guard, data) = data_dir();
+            let drop_ins = data.join("agent/etc/containerd/config.toml.d");
+            std::fs::create_dir_all(&drop_ins).expect("a directory");
+            let without_cdi = "[plugins.\"io.containerd.grpc.v1.cri\"]\nenable_cdi = false\n";
+            std::fs::write(drop_ins.join("cdi.toml"), without_cdi).expect("a drop-in");
+
+            let mut machine = Machine::new(&data);
+            machine.config.runtime_endpoint = None;
+            machine.config.runtime_kind = RuntimeKind::Containerd;
+            machine.config.containerd_additions =
+                ContainerdAdditions::read(None, false, &data).expect("valid");
+            machine.start();
+
+            let plugins = data.join("device-plugins");
+            until("the kubelet's socket", || plugins.join("kubelet.sock").exists()).await;
+            let seen = data.join("seen");
+            let plugin = FakePlugin::start(&plugins, &seen, "cdi-only cdi-too");
+            plugin.register().await;
+            node_has(&machine, "2", "2").await;
+
+            // The plugin prefers its last device.
+            let spec =
+                json!({"containers": [with_device("main", FOREVER)], "terminationGracePeriodSeconds": 1});
+            let both = machine.pod("both", spec.clone());
+            machine.status(&both, "ready", is_ready).await;
+            until("the warning", || machine.events().iter().any(|event| event.contains("CDIDevicesIgnored")))
+                .await;
+
+            let only = machine.pod("only", spec);
+            let is_refused = |status: &Value| {
+                let message = status["containerStatuses"][0]["state"]["waiting"]["message"].as_str();
+                message.is_some_and(|message| message.contains("CDI devices"))
+            };
+            machine.status(&only, "refused", is_refused).await;
+            end(machine, &[&both, &only]).await;
+        });
+    });
 }
 
 #[test]

@@ -51,10 +51,18 @@ fn lists(devices: watch::Receiver<&'static str>) -> impl Stream<Item = Result<Li
     })
 }
 
+/// The device `cdi-only` is given only as a CDI device, and `cdi-too` in both ways.
 fn allocate(calls: &Calls, directory: &Path, request: AllocateRequest) -> AllocateResponse {
     let response = |requested: ContainerAllocateRequest| {
         note(calls, "allocate", &requested.devices_ids);
+        let with_cdi = requested.devices_ids.iter().filter(|id| id.starts_with("cdi-"));
+        let cdi_devices = with_cdi.map(|id| CdiDevice { name: format!("{RESOURCE}={id}") }).collect();
+        if requested.devices_ids == ["cdi-only"] {
+            return ContainerAllocateResponse { cdi_devices, ..ContainerAllocateResponse::default() };
+        }
+
         ContainerAllocateResponse {
+            cdi_devices,
             envs: [("THING".to_owned(), requested.devices_ids.join(" "))].into(),
             mounts: vec![Mount {
                 container_path: "/thing".to_owned(),

@@ -1,4 +1,4 @@
-//! `skiff images`: lists, pulls, imports and removes the images of this machine's node, on any container runtime.
+//! `skiff images`: lists, pulls, imports, removes and prunes the images of this machine's node, on any container runtime.
 
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use small_code::StableSort;
 use crate::archive::PAUSE_IMAGE;
 use crate::image_archives::{ImageLoader, import_archive};
 use crate::image_names::with_tag;
-use crate::images::{invalid_reference_reason, is_valid_reference};
+use crate::images::{gc, invalid_reference_reason, is_valid_reference};
 use crate::managed_runtime::choice::RuntimeChoice;
 use crate::paths::UPSTREAM_ROOT;
 use crate::runtime::Runtime;
@@ -60,6 +60,12 @@ enum ImagesCommand {
         /// Image names or IDs
         #[arg(required = true)]
         images: Vec<String>,
+    },
+    /// Remove the pulled images that no container uses
+    Prune {
+        /// Also remove imported images, which cannot be pulled again
+        #[arg(long)]
+        all: bool,
     },
 }
 
@@ -108,6 +114,7 @@ pub async fn run(flags: ImagesFlags, configured_data_dir: fn() -> Result<PathBuf
                 remove_image(runtime, &name).await.with_context(|| format!("cannot remove {name}"))?;
             }
         }
+        ImagesCommand::Prune { all } => prune(runtime, all).await?,
     }
     Ok(())
 }
@@ -164,6 +171,42 @@ async fn remove_image(runtime: &dyn Runtime, name: &str) -> Result<()> {
 
     runtime.remove_image(&image.id).await?;
     print_line(&format!("removed {}", display_names(&image).join(", ")))
+}
+
+/// An image that cannot be removed does not keep the others, and fails the command at its end.
+async fn prune(runtime: &dyn Runtime, includes_imported: bool) -> Result<()> {
+    // Images first, so that one which is pulled for a new container meanwhile is not among them.
+    let images = runtime.images().await.context("cannot list images")?;
+    let used = gc::used_images(runtime).await.context("cannot list containers")?;
+    let unused = images.iter().filter(|image| !gc::is_used(image, &used) && !gc::is_needed_by_node(image));
+
+    let mut removed = 0;
+    let mut kept = 0;
+    let mut failures = Vec::new();
+    for image in unused {
+        if gc::is_imported(image) && !includes_imported {
+            kept += 1;
+            continue;
+        }
+
+        let names = display_names(image).join(", ");
+        match runtime.remove_image(&image.id).await {
+            Ok(()) => {
+                removed += 1;
+                print_line(&format!("removed {names}"))?;
+            }
+            Err(error) => failures.push(format!("cannot remove {names}: {error}")),
+        }
+    }
+
+    ensure!(failures.is_empty(), failures.join("; "));
+    if removed == 0 {
+        print_line("no image was removed")?;
+    }
+    if kept > 0 {
+        print_line(&format!("unused imported images that were kept: {kept}; --all removes them too"))?;
+    }
+    Ok(())
 }
 
 fn short_id(image: &Image) -> String {

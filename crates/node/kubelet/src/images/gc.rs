@@ -43,7 +43,7 @@ fn update_records(records: &mut Records, images: &[Image], used: &BTreeSet<Strin
     }
 }
 
-fn is_used(image: &Image, used: &BTreeSet<String>) -> bool {
+pub(crate) fn is_used(image: &Image, used: &BTreeSet<String>) -> bool {
     let names = image.repo_tags.iter().chain(&image.repo_digests);
     names.chain([&image.id]).any(|name| used.contains(name))
 }
@@ -64,11 +64,18 @@ pub(crate) async fn used_images(runtime: &dyn Runtime) -> Result<BTreeSet<String
 
 /// Whether an image may ever be removed. An imported one could not be pulled again, and every pod needs `pause`.
 fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
-    let is_pause = |tag: &String| {
-        settings.sandbox.as_ref() == Some(tag)
-            || tag.rsplit('/').next().is_some_and(|name| name.starts_with("pause:"))
-    };
-    !image.pinned && !image.repo_digests.is_empty() && !image.repo_tags.iter().any(is_pause)
+    let is_sandbox_image = image.repo_tags.iter().any(|tag| settings.sandbox.as_ref() == Some(tag));
+    !is_sandbox_image && !is_needed_by_node(image) && !is_imported(image)
+}
+
+pub(crate) fn is_needed_by_node(image: &Image) -> bool {
+    let is_pause = |tag: &String| tag.rsplit('/').next().is_some_and(|name| name.starts_with("pause:"));
+    image.pinned || image.repo_tags.iter().any(is_pause)
+}
+
+/// Only a pull gives an image a digest in a repository.
+pub(crate) fn is_imported(image: &Image) -> bool {
+    image.repo_digests.is_empty()
 }
 
 /// The images that may be removed, least recently used first, and whether each is over the maximum age.

@@ -50,13 +50,37 @@ fn interruption_marker(pod_dir: &Path, container_id: &str) -> PathBuf {
     pod_dir.join(format!("interrupted-{container_id}"))
 }
 
-/// A container that exits with 0 at a shutdown has not finished its work. It counts as failed, so that `OnFailure` restarts it
-/// and no Job takes it for complete.
+fn mark_interrupted(pod_dir: &Path, container: &Container) {
+    if let Err(error) = File::create(interruption_marker(pod_dir, &container.id)) {
+        tracing::warn!(%error, container = container.id, "failed to record that a container is interrupted");
+    }
+}
+
+/// Records that the running ones of these containers are about to be stopped with their node, for the next kubelet.
+pub fn record_interruption(data_dir: &Path, containers: &[Container]) {
+    for container in containers {
+        if container.state() == ContainerState::ContainerRunning
+            && let Some(directory) = own_pod_dir(data_dir, container.labels.get(POD_UID))
+        {
+            mark_interrupted(&directory, container);
+        }
+    }
+}
+
+/// Gives the containers that a shutdown has stopped a reason that tells them from those that crashed.
+///
+/// One that exits with 0 has not finished its work. It counts as failed, so that `OnFailure` restarts it and no Job takes it for
+/// complete.
 pub(crate) fn fail_interrupted_containers(pod_dir: &Path, pod: &mut RuntimePod) {
     for container in &mut pod.containers {
-        let has_succeeded = container.state == State::Exited && container.exit_code == 0;
-        if has_succeeded && interruption_marker(pod_dir, &container.id).is_present() {
+        if container.state != State::Exited || !interruption_marker(pod_dir, &container.id).is_present() {
+            continue;
+        }
+
+        if container.exit_code == 0 {
             container.exit_code = INTERRUPTED_EXIT_CODE;
+        }
+        if container.reason != "OOMKilled" {
             container.reason = "NodeShutdown".to_owned();
         }
     }
@@ -115,9 +139,7 @@ async fn stop_pod(runtime: &dyn Runtime, directory: &Path, containers: &[Contain
     let mut pod = Pod { spec: Some(Default::default()), ..Pod::default() };
     for container in containers {
         add_recorded_container(&mut pod, &container.labels, &container.annotations);
-        if let Err(error) = File::create(interruption_marker(directory, &container.id)) {
-            tracing::warn!(%error, container = container.id, "failed to record that a container is interrupted");
-        }
+        mark_interrupted(directory, container);
     }
     let termination = Termination { runtime, deadline: Instant::now() + grace_period(&pod).min(limit), pod };
 

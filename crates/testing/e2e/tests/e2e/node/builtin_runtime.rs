@@ -198,6 +198,10 @@ fn a_node_keeps_its_runtime_until_it_is_stopped_and_told_otherwise() {
     start("");
     wait_until_running_on(Runtime::Builtin);
     cluster.process(Runtime::Containerd.daemon()).expect_err("containerd is not started again");
+
+    // `sleep` ignores SIGTERM as the first process, so its exit looks like a crash.
+    let last_exit = ".status.containerStatuses[0].lastState.terminated.reason";
+    cluster.wait_for(30, "pod app", last_exit, |reason| reason == "NodeShutdown");
 }
 
 fn manage_images(cluster: &Cluster) {
@@ -219,6 +223,54 @@ fn manage_images(cluster: &Cluster) {
     skiff(cluster, "images import README.md").expect_err("not an archive");
     images("import out/images/nginx.tar");
     until(30, "the imported image is listed", || images("").contains(imported));
+
+    prune_images(cluster, imported, &pulled);
+}
+
+/// Both names are of one image, which no container uses.
+fn prune_images(cluster: &Cluster, imported: &str, pulled: &str) {
+    let images = |arguments: &str| skiff(cluster, &format!("images {arguments}")).expect(arguments);
+    assert!(images("prune").contains("--all removes them"));
+    assert!(images("").contains(imported));
+    assert!(images("prune --all").contains(imported));
+
+    images(&format!("pull {pulled}"));
+    assert!(images("prune").contains(pulled));
+    let left = images("");
+    assert!(left.contains(BUSYBOX) && !left.contains(pulled) && !left.contains(imported), "{left}");
+
+    images("import out/images/nginx.tar");
+    until(30, "the imported image is listed", || images("").contains(imported));
+}
+
+#[test]
+fn nvidias_runtime_is_found_and_gets_its_runtime_class() {
+    for runtime in [Runtime::Builtin, Runtime::Containerd] {
+        let cluster = Cluster::machine("nvidia", Form::Server).with_runtime(runtime);
+        cluster.prepare();
+        // Like the real program, it changes the bundle only for `create`.
+        let programs = cluster.state().join("bin").display().to_string();
+        let script = "#!/bin/sh\nfor word; do\n  [ \"$previous\" != --bundle ] || sed -i s/GPU=wanted/GPU=added/ \"$word/config.json\"\n  \
+                      previous=$word\ndone\nexec runc \"$@\"\n";
+        cluster.inside(&format!("mkdir {programs}"));
+        std::fs::write(format!("{programs}/nvidia-container-runtime"), script).expect("a script");
+        cluster.inside(&format!("chmod +x {programs}/*"));
+
+        let server = format!("{} --default-runtime nvidia --nonroot-devices", cluster.server_arguments());
+        cluster.start_skiff_with(&format!("PATH={programs}:$PATH"), "server.log", &server);
+        cluster.wait_for_server();
+        cluster.wait_for(60, "runtimeclass nvidia", ".handler", |handler| handler == "nvidia");
+        cluster.api().wait_until_created::<ServiceAccount>("default");
+
+        for (name, class) in [("named", "runtimeClassName: nvidia,"), ("default", "")] {
+            cluster.apply(&format!(
+                "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{{class} restartPolicy: Never, containers: \
+                 [{{name: main, image: '{BUSYBOX}', env: [{{name: GPU, value: wanted}}], command: [sh, -c, 'echo $GPU']}}]}}}}"
+            ));
+            cluster.wait_for(90, &format!("pod {name}"), ".status.phase", |phase| phase == "Succeeded");
+            assert_eq!(cluster.kubectl(&format!("logs {name}")), "added");
+        }
+    }
 }
 
 #[test]

@@ -85,7 +85,14 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         println!("wrote {} and {}", binary.display(), path.display())
     }
 
-    if flags.root != Path::new("/") || !(is_systemd_running() || openrc::is_running()) {
+    if flags.root == Path::new("/") && is_hidden_from_sudo(&origin, &service.program) {
+        println!(
+            "sudo does not search that directory here; run `sudo {}` in place of `sudo skiff`",
+            service.program.display()
+        );
+    }
+
+    if flags.root != Path::new("/") || !is_service_manager_running() {
         println!("the service was not started; {}", service.start_hint());
         return Ok(());
     }
@@ -97,6 +104,18 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         Ok(_) => Ok(()),
         Err(error) => Err(service.with_log(error).await),
     }
+}
+
+/// Whether systemd or OpenRC is running, so that a service can be started.
+pub fn is_service_manager_running() -> bool {
+    is_systemd_running() || openrc::is_running()
+}
+
+/// On RHEL, sudo's `secure_path` lacks /usr/local/bin.
+fn is_hidden_from_sudo(origin: &Origin, program: &Path) -> bool {
+    let mut searched = std::env::split_paths(origin.variable("PATH").unwrap_or_default());
+    origin.variable("SUDO_USER").is_some()
+        && !searched.any(|directory| Some(directory.as_path()) == program.parent())
 }
 
 /// NixOS generates its units, into a directory that is read-only.

@@ -145,7 +145,7 @@ pub(crate) fn data_dir_of(arguments: &[String]) -> Option<PathBuf> {
     path_flag_value(arguments, &["--data-dir", "-d", "--root-dir"])
 }
 
-fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
+pub(crate) fn path_flag_value(arguments: &[String], flags: &[&str]) -> Option<PathBuf> {
     if let Some(pair) = arguments.windows(2).find(|pair| flags.contains(&pair[0].as_str())) {
         return Some(PathBuf::from(&pair[1]));
     }

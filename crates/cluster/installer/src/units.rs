@@ -239,6 +239,44 @@ fn read_installed(role: &str) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
+/// The arguments of the one installed service. `None` if there is none, or one of each role.
+pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
+    let mut services = Vec::new();
+    for role in ROLES {
+        services.extend(read_installed(role)?);
+    }
+
+    let [service] = services.as_slice() else { return Ok(None) };
+    Ok(service.lines().find_map(|line| line.strip_prefix("ExecStart=")).map(split_command))
+}
+
+/// The inverse of [`quote_argument`], for each word of a command. An administrator may have added words without quotes.
+fn split_command(command: &str) -> Vec<String> {
+    let mut words = vec![String::new()];
+    let mut is_quoted = false;
+    let mut letters = command.chars().peekable();
+    while let Some(letter) = letters.next() {
+        let meant = match letter {
+            '"' => {
+                is_quoted = !is_quoted;
+                continue;
+            }
+            ' ' if !is_quoted => {
+                words.push(String::new());
+                continue;
+            }
+            '\\' if letters.next_if_eq(&'n').is_some() => '\n',
+            '\\' => letters.next().unwrap_or(letter),
+            '%' | '$' => letters.next_if_eq(&letter).unwrap_or(letter),
+            plain => plain,
+        };
+        if let Some(word) = words.last_mut() {
+            word.push(meant);
+        }
+    }
+    words
+}
+
 /// Updates the units that run this binary, before they are restarted.
 pub(crate) async fn refresh_installed() -> Result<()> {
     let binary = std::env::current_exe().context("cannot find the running executable")?;
@@ -343,5 +381,12 @@ mod tests {
 
         let lines = units(&link).render_mounts();
         assert!(lines.contains("RequiresMountsFor=\"/no disk/100%%/server\"\n"), "{lines}");
+    }
+
+    #[test]
+    fn a_command_is_read_back_as_it_was_written() {
+        let words = ["server", "--data-dir=/a b/100%", "$x\\n\"\n"];
+        let command = words.map(quote_argument).join(" ") + " -d /own";
+        assert_eq!(split_command(&command), [&words[..], &["-d", "/own"]].concat());
     }
 }

@@ -28,7 +28,9 @@ use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
 use small_code::StableSort;
 
-use crate::processes::{DATA_DIR, find_other_node, is_runtime_process, is_skiff, terminate_all};
+use crate::processes::{
+    DATA_DIR, data_dir_of, find_other_node, is_runtime_process, is_skiff, path_flag_value, terminate_all,
+};
 use crate::secrets::token_file;
 use crate::service::{
     BINARY, CACHE_DIR, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl,
@@ -43,15 +45,42 @@ const PREFIX: &str = "skiff";
 /// Flags that say where an installation's files, cgroups and routes are.
 #[derive(Args, Clone, Debug)]
 pub struct InstallationFlags {
-    /// Data directory of the installation
-    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DATA_DIR)]
-    pub data_dir: PathBuf,
-    /// The installation's --cgroup-root
-    #[arg(long, default_value = "/")]
-    pub cgroup_root: String,
-    /// CIDRs of pod IPs, separated by commas
+    /// Data directory of the installation; defaults to that of the systemd service, or /var/lib/skiff
+    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// The installation's --cgroup-root; defaults to that of the systemd service, or /
+    #[arg(long)]
+    pub cgroup_root: Option<String>,
+    /// CIDRs of pod IPs besides those that the data directory records, separated by commas
     #[arg(long, default_value = "10.42.0.0/16,fd00:42::/56")]
     pub cluster_cidr: String,
+}
+
+/// Where an installation's files, cgroups and routes are.
+struct Installation {
+    data_dir: PathBuf,
+    cgroup_root: String,
+    cluster_cidr: String,
+}
+
+impl InstallationFlags {
+    fn locate(&self) -> Result<Installation> {
+        self.complete(&units::installed_arguments()?.unwrap_or_default())
+    }
+
+    /// Takes what is not given from the arguments of the installed service, unless that has another data directory.
+    fn complete(&self, service: &[String]) -> Result<Installation> {
+        let of_service = data_dir_of(service);
+        let data_dir = self.data_dir.as_deref().or(of_service.as_deref()).unwrap_or(DATA_DIR.as_ref());
+        let data_dir = std::path::absolute(data_dir).context("--data-dir")?;
+
+        let mut cgroup_root = self.cgroup_root.clone();
+        if cgroup_root.is_none() && data_dir == of_service.as_deref().unwrap_or(DATA_DIR.as_ref()) {
+            cgroup_root = path_flag_value(service, &["--cgroup-root"]).map(|root| root.display().to_string());
+        }
+        let cgroup_root = cgroup_root.unwrap_or_else(|| "/".to_owned());
+        Ok(Installation { data_dir, cgroup_root, cluster_cidr: self.cluster_cidr.clone() })
+    }
 }
 
 /// Flags of `skiff uninstall`.
@@ -73,7 +102,8 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         return remove_installed_files(root);
     }
 
-    let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
+    let installation = flags.installation.locate()?;
+    let data_dir = installation.data_dir.clone();
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
     stop_processes(&data_dir, &["disable", "--now"])
         .await
@@ -86,7 +116,7 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         standard_paths::return_cni_files(&data_dir)
             .context("cannot keep other programs' CNI configuration")?;
     }
-    release_host(&data_dir, &on_disk, &flags.installation).await?;
+    release_host(&data_dir, &on_disk, &installation).await?;
     standard_paths::remove(&data_dir).context("cannot remove the node's standard paths")?;
     if !flags.keep_data {
         ::data_dir::disks::forget(&data_dir)
@@ -133,7 +163,11 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
 }
 
 /// Removes what a reboot would, once the pods have stopped: shims, mounts, cgroups, links, rules and routes.
-async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &InstallationFlags) -> Result<()> {
+async fn release_host(
+    data_dir: &Path,
+    on_disk: &data_dir::DataDir,
+    installation: &Installation,
+) -> Result<()> {
     let layout = Layout::under(data_dir);
     terminate_all(|process| is_runtime_process(process, data_dir)).await?;
     on_disk.unmount_own()?;
@@ -141,11 +175,11 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
 
     if owns_shared_names(data_dir).await? {
         let driver = ManagedRuntime::as_last_started(data_dir)?.map(|runtime| runtime.cgroup_driver());
-        remove_cgroups(&flags.cgroup_root, driver.unwrap_or(Driver::Cgroupfs)).await?;
+        remove_cgroups(&installation.cgroup_root, driver.unwrap_or(Driver::Cgroupfs)).await?;
         iptables::remove_chains().await?;
     }
 
-    remove_network(&pod_cidrs(data_dir, flags)).await?;
+    remove_network(&pod_cidrs(data_dir, installation)).await?;
     if let Some(directory) = layout.socket.parent()
         && directory.starts_with("/run/skiff")
     {
@@ -154,13 +188,11 @@ async fn release_host(data_dir: &Path, on_disk: &data_dir::DataDir, flags: &Inst
     Ok(())
 }
 
-/// The CIDRs of the flag, and those that an agent has adopted from its server.
-fn pod_cidrs(data_dir: &Path, flags: &InstallationFlags) -> Vec<String> {
-    let mut cidrs: Vec<String> = flags.cluster_cidr.split(',').map(str::to_owned).collect();
-    if let Some(settings) = ClusterSettings::read_copy(data_dir)
-        && let Some(adopted) = settings.get("cluster-cidr")
-    {
-        cidrs.extend(adopted.split(',').map(str::to_owned));
+/// The CIDRs of the flag, and those with which the server or agent last ran.
+fn pod_cidrs(data_dir: &Path, installation: &Installation) -> Vec<String> {
+    let mut cidrs: Vec<String> = installation.cluster_cidr.split(',').map(str::to_owned).collect();
+    if let Some(stored) = ClusterSettings::stored(data_dir).get("cluster-cidr") {
+        cidrs.extend(stored.split(',').map(str::to_owned));
     }
 
     cidrs.stable_sort();
@@ -364,5 +396,22 @@ mod tests {
         remove_installed_files(root.path()).expect("removed");
         assert!(!unit.exists());
         remove_installed_files(root.path()).expect("again");
+    }
+
+    #[test]
+    fn the_service_says_what_the_flags_leave_open() {
+        let service = ["skiff", "server", "-d", "/own", "--cgroup-root=/pods"].map(str::to_owned);
+        let locate = |data_dir: Option<&str>, service: &[String]| {
+            let flags = InstallationFlags {
+                data_dir: data_dir.map(PathBuf::from),
+                cgroup_root: None,
+                cluster_cidr: String::new(),
+            };
+            let found = flags.complete(service).expect("absolute paths");
+            format!("{} {}", found.data_dir.display(), found.cgroup_root)
+        };
+        assert_eq!(locate(None, &service), "/own /pods");
+        assert_eq!(locate(Some(DATA_DIR), &service), "/var/lib/skiff /");
+        assert_eq!(locate(None, &[]), "/var/lib/skiff /");
     }
 }

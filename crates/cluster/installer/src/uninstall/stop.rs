@@ -30,7 +30,8 @@ pub struct StopFlags {
 
 /// Stops everything, in an order in which nothing is restarted.
 pub async fn run(flags: StopFlags) -> Result<()> {
-    let data_dir = std::path::absolute(&flags.installation.data_dir).context("--data-dir")?;
+    let installation = flags.installation.locate()?;
+    let data_dir = installation.data_dir.clone();
     anyhow::ensure!(
         data_dir.is_directory(),
         "{} does not exist; pass the installation's --data-dir",
@@ -46,16 +47,16 @@ pub async fn run(flags: StopFlags) -> Result<()> {
         println!("Skiff was stopped. It runs no container runtime here, so no containers were stopped");
         return Ok(());
     };
-    let pods = match stop_pods(&runtime, flags.grace_period).await {
+    let pods = match stop_pods(&runtime, &data_dir, flags.grace_period).await {
         // Such a disk must be unmounted for a repair, and the runtime can neither start nor clean up on it.
         Err(error) if is_on_read_only_disk(&runtime) && owns_shared_names(&data_dir).await? => {
             tracing::warn!("{error:#}; the disk is read-only, so killing what is left of the pods");
-            kill_pods(&runtime, &flags.installation.cgroup_root).await?;
+            kill_pods(&runtime, &installation.cgroup_root).await?;
             "all".to_owned()
         }
         stopped => stopped?.to_string(),
     };
-    release_host(&data_dir, &on_disk, &flags.installation).await?;
+    release_host(&data_dir, &on_disk, &installation).await?;
     println!("Skiff was stopped, with {pods} pods");
     Ok(())
 }
@@ -86,7 +87,7 @@ async fn kill_pods(runtime: &ManagedRuntime, cgroup_root: &str) -> Result<()> {
 }
 
 /// Stops all pods and then the runtime. Their containers are kept, for logs and restart counts.
-async fn stop_pods(runtime: &ManagedRuntime, grace_period: u16) -> Result<usize> {
+async fn stop_pods(runtime: &ManagedRuntime, data_dir: &std::path::Path, grace_period: u16) -> Result<usize> {
     let daemon = runtime.daemon();
     let running = runtime
         .ensure_running()
@@ -96,6 +97,7 @@ async fn stop_pods(runtime: &ManagedRuntime, grace_period: u16) -> Result<usize>
 
     let containers =
         client.list_containers(ListContainersRequest::default()).await.context("cannot list containers")?;
+    kubelet::host_shutdown::record_interruption(data_dir, &containers.containers);
     let stops = containers.containers.into_iter().map(|container| {
         let request = StopContainerRequest { container_id: container.id, timeout: grace_period.into() };
         client.stop_container(request)

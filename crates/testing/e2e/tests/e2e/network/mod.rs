@@ -8,6 +8,8 @@ pub mod load_balancers;
 pub mod network_policy;
 pub mod node_services;
 pub mod protected_ports;
+mod resolved;
 pub mod services;
 pub mod shared_network;
+mod traefik_values;
 mod wireguard;

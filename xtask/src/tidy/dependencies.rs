@@ -275,7 +275,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "pod-rules",
         ],
     ),
-    ("settings", &["api-machinery", "api-client", "host"]),
+    ("settings", &["api-machinery", "api-client", "field-support", "host"]),
     ("audit", &["api-machinery", "http-client"]),
     ("skiff", &["host", "skiff-commands"]),
     ("skiff-commands", &["*"]),

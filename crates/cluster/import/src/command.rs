@@ -13,7 +13,7 @@ use crate::arguments;
 use crate::concerns::Concern;
 use crate::configuration::Configuration;
 use crate::copy::{self, ClusterCopy, ReadOptions, Secrets};
-use crate::machine::{K3S_DATA_DIR, Locations, Machine};
+use crate::machine::{K3S_DATA_DIR, K3S_REGISTRIES, Locations, Machine};
 use crate::plan::{self, Plan};
 use crate::report::{self, Report};
 use crate::target::Target;
@@ -25,8 +25,12 @@ const MAX_ERRORS: usize = 10;
 #[derive(Args, Clone, Debug)]
 pub struct ImportFlags {
     /// Kubeconfig whose current context is an administrator of the old cluster, which is only read
-    #[arg(long)]
-    pub kubeconfig: PathBuf,
+    #[arg(long, required_unless_present = "files")]
+    pub kubeconfig: Option<PathBuf>,
+    /// Only copy your manifests, images, static pods and registries.yaml from k3s's directories on this machine
+    #[arg(long, value_name = "K3S_DATA_DIR", num_args = 0..=1, require_equals = true, default_missing_value = K3S_DATA_DIR,
+        conflicts_with_all = ["kubeconfig", "dry_run", "write_config", "skip_unreadable"])]
+    files: Option<PathBuf>,
     /// Data directory of the new server
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     data_dir: PathBuf,
@@ -44,19 +48,39 @@ pub struct ImportFlags {
 /// Starts the result of a plan in memory, and compares it with the old cluster.
 pub type Rehearse = fn(&ClusterCopy, &Plan) -> LocalBoxFuture<'static, Result<Vec<Concern>>>;
 
+/// Where the first server will run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ServerMachine {
+    /// Beside the import, with the files and addresses that it sees.
+    This,
+    /// Elsewhere.
+    Other,
+}
+
 /// What the command needs of the layers above this crate.
 pub struct Dependencies {
     /// A client of the old cluster.
     pub client: kube::Client,
     /// Skiff's commands and flags.
     pub program: Command,
-    /// Validates a server's `--kube-apiserver-arg` and its like.
-    pub check_component_args: fn(&[String]) -> Result<()>,
+    /// Validates a server's flags, and the files that they name.
+    pub check_settings: fn(&[String], ServerMachine) -> Result<()>,
     /// For a dry run.
     pub rehearse: Rehearse,
 }
 
 const REHEARSE_BY_HAND: &str = "Before you stop the old cluster, import into another --data-dir and try a server with --disable-agent on it.";
+
+/// Runs `skiff import --files`, which needs no cluster.
+pub async fn copy_files(flags: &ImportFlags) -> Result<()> {
+    let locations = Locations {
+        root: Path::new("/"),
+        k3s_data_dir: flags.files.as_deref().unwrap_or(K3S_DATA_DIR.as_ref()),
+        skiff_data_dir: &flags.data_dir,
+        skiff_config: config_file::DEFAULT_FILE.as_ref(),
+    };
+    crate::files::copy(&locations).await
+}
 
 /// Runs the command.
 pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
@@ -86,7 +110,12 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
         machine.k3s_arguments.clear();
     }
     let mut report = Report::new(&copy, &plan, &first_server, &machine, &dependencies.program)?;
-    report.concerns.extend(check_component_args(&report.configurations[0], &dependencies));
+    report.concerns.extend(check_settings(
+        &report.configurations[0],
+        &machine,
+        &flags.data_dir,
+        &dependencies,
+    ));
 
     if !flags.dry_run {
         report.unchecked.push("Whether every workload starts; --dry-run rehearses that.".to_owned());
@@ -141,26 +170,40 @@ fn read_machine(first_server: &Value, data_dir: &Path) -> Machine {
     })
 }
 
-fn check_component_args(first_server: &Configuration, dependencies: &Dependencies) -> Option<Concern> {
+fn check_settings(
+    first_server: &Configuration,
+    machine: &Machine,
+    data_dir: &Path,
+    dependencies: &Dependencies,
+) -> Option<Concern> {
+    let place = if machine.has_k3s { ServerMachine::This } else { ServerMachine::Other };
     let mut words = Vec::new();
-    for key in [
-        "kube-apiserver-arg",
-        "kube-controller-manager-arg",
-        "kube-scheduler-arg",
-        "kube-proxy-arg",
-        "kubelet-arg",
-    ] {
-        for value in first_server.settings.get(key).into_iter().flatten() {
-            words.push(format!("--{key}={value}"));
+    for (key, values) in &first_server.settings {
+        // S3 lacks its secret keys, which the user has yet to copy.
+        let is_checked =
+            key.ends_with("-arg") || (place == ServerMachine::This && !key.starts_with("etcd-s3"));
+        if is_checked {
+            words.extend(values.iter().map(|value| format!("--{key}={value}")));
+        }
+    }
+
+    if place == ServerMachine::This {
+        words.push(format!(
+            "--data-dir={}",
+            std::path::absolute(data_dir).as_deref().unwrap_or(data_dir).display()
+        ));
+        if machine.lacks_registries && !first_server.settings.contains_key("private-registry") {
+            words.push(format!("--private-registry=/{K3S_REGISTRIES}"));
         }
     }
     if words.is_empty() {
         return None;
     }
 
-    let error = (dependencies.check_component_args)(&words).err()?;
+    let error = (dependencies.check_settings)(&words, place).err()?;
+    let error = format!("{error:#}").replace('\n', "; ");
     Some(Concern::new(
-        format!("With k3s's flags, a server would not start on this machine: {error:#}."),
+        format!("With k3s's flags, a server would not start on this machine: {error}."),
         "Correct or remove that entry of the configuration, and run skiff check-config.",
     ))
 }

@@ -12,6 +12,7 @@ pub mod command;
 mod concerns;
 mod configuration;
 pub mod copy;
+mod files;
 mod machine;
 pub mod networks;
 mod plan;

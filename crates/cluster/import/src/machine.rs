@@ -11,6 +11,8 @@ use settings::config_file;
 use crate::arguments::Argument;
 
 pub const K3S_DATA_DIR: &str = "/var/lib/rancher/k3s";
+pub const K3S_REGISTRIES: &str = "etc/rancher/k3s/registries.yaml";
+pub const SKIFF_REGISTRIES: &str = "etc/skiff/registries.yaml";
 
 /// The files from which k3s's unit or OpenRC script takes its environment.
 const K3S_ENVIRONMENT: [&str; 4] =
@@ -79,8 +81,8 @@ impl Machine {
         let mut machine = Machine {
             has_k3s: locations.k3s_data_dir.is_present() || root.join("etc/rancher/k3s").is_present(),
             skiff_config: locations.skiff_config.to_owned(),
-            lacks_registries: root.join("etc/rancher/k3s/registries.yaml").is_present()
-                && !root.join("etc/skiff/registries.yaml").is_present(),
+            lacks_registries: root.join(K3S_REGISTRIES).is_present()
+                && !root.join(SKIFF_REGISTRIES).is_present(),
             ..Machine::default()
         };
 

@@ -9,7 +9,9 @@ use clap::Args;
 
 use crate::finding::{Finding, Status};
 use crate::setup::{Node, Runtime, Setup};
-use crate::{cgroups, firewall, kernel, names, packet_rules, ports, privileges, programs, ranges};
+use crate::{
+    cgroups, firewall, kernel, names, packet_rules, ports, privileges, programs, ranges, shared_host,
+};
 
 /// Flags of `skiff check-config`.
 #[derive(Args, Clone, Debug)]
@@ -39,7 +41,7 @@ async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
     }
     topics.extend([("ports", ports::check(setup)), ("names", names), ("firewall", firewall)]);
     if let Some(node) = &setup.node {
-        topics.push(("ranges", ranges::check(node).await));
+        topics.extend([("ranges", ranges::check(node).await), ("host", shared_host::check(node))]);
     }
     topics
 }
@@ -49,14 +51,10 @@ async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
 ///
 /// # Errors
 /// A check failed.
-pub async fn check_config(setup: &Setup, settings: Result<()>, files: Vec<Finding>) -> Result<()> {
+pub async fn check_config(setup: &Setup, settings: Vec<Finding>, files: Vec<Finding>) -> Result<()> {
     let role = if setup.api_server.is_some() { "server" } else { "agent" };
-    let settings = match settings {
-        Ok(()) => Finding::passed(format!("the settings of skiff {role} are valid")),
-        Err(error) => Finding::failure(format!("{error:#}"), "Correct the flag or the configuration file."),
-    };
 
-    let mut topics = vec![("settings", vec![settings]), ("files", files)];
+    let mut topics = vec![("settings", settings), ("files", files)];
     topics.extend(run_checks(setup).await);
     // A start leaves these to the node's self-test.
     if let Some(node) = &setup.node {

@@ -27,7 +27,8 @@ pub struct Finding {
 }
 
 impl Finding {
-    pub(crate) fn passed(message: impl Into<String>) -> Self {
+    /// Nothing to do.
+    pub fn passed(message: impl Into<String>) -> Self {
         Self { status: Status::Passed, message: message.into(), remedy: None }
     }
 

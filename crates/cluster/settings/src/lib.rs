@@ -8,6 +8,7 @@ pub mod command_line;
 pub mod config_file;
 mod interface;
 pub mod packaged;
+pub mod problems;
 pub mod recorded;
 pub mod registration;
 pub mod serving;

@@ -23,6 +23,7 @@ use kubelet::managed_runtime::runtime_socket;
 use pod_network::node::NodeNetwork;
 use self_test::TestedNode;
 use settings::cluster::{Adoption, ClusterSettings};
+use settings::problems::Problems;
 use settings::recorded::Recorded;
 use settings::registration::Writer;
 use small_code::{SpawnBoxed, SpawnBoxedInSet};
@@ -319,22 +320,32 @@ fn read_local_credentials(data_dir: &Path, base: &BaseContext) -> Result<Credent
 
 /// Refuses an invalid configuration of the kubelet or kube-proxy before the node joins and writes its certificates.
 pub fn check_component_args(node: &NodeFlags) -> Result<()> {
-    let node_ranges = node.addressing.node_ranges();
-    kube_proxy::served_ranges(
-        &Ranges::new(node_ranges.pods, node_ranges.services),
-        node.kube_proxy.settings()?.mode,
-    )?;
+    let mut problems = Problems::default();
+    if let Some(proxy) = problems.check(node.kube_proxy.settings()) {
+        let node_ranges = node.addressing.node_ranges();
+        let served =
+            kube_proxy::served_ranges(&Ranges::new(node_ranges.pods, node_ranges.services), proxy.mode);
+        problems.check(served.map_err(anyhow::Error::from));
+    }
     if node.disable_kube_proxy && !node.kube_proxy.kube_proxy_arg.is_empty() {
         tracing::warn!("--kube-proxy-arg has no effect with --disable-kube-proxy");
     }
 
+    if let Some(kubelet) = problems.check(kubelet_settings(node)) {
+        problems.check(kubelet::check_host(&kubelet).map_err(anyhow::Error::msg));
+    }
+    problems.into_result()
+}
+
+/// The kubelet's configuration, without the certificates that it gets by joining.
+pub fn kubelet_settings(node: &NodeFlags) -> Result<kubelet::config::Config> {
     let tls = ServerTls {
         identity: Arc::default(),
         client_ca: Vec::new(),
         client_ca_file: None,
         clients: Vec::new(),
     };
-    kubelet::check_host(&kubelet_config(node, tls, None)?).map_err(anyhow::Error::msg)
+    kubelet_config(node, tls, None)
 }
 
 fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Result<kubelet::config::Config> {
@@ -359,7 +370,8 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     config.pod_logs_dir = Some(POD_LOGS.into());
 
     // `--kubelet-arg` overrides what is set above, and the node's own flags below override it.
-    node.kubelet.apply(&mut config)?;
+    let mut problems = Problems::default();
+    problems.check(node.kubelet.apply(&mut config));
     config.static_pod_path.get_or_insert_with(|| node.data_dir.join("agent/pod-manifests"));
     config.resolv_conf = node.resolver.resolv_conf.clone().unwrap_or(config.resolv_conf);
     node.cloud.apply(&mut config);
@@ -367,9 +379,11 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     node.registration.add_to(&mut config.labels, &mut config.taints);
     config.external_ips = node.registration.node_external_ip.clone();
     config.storage_dir = node.default_local_storage_path.clone();
-    config.credential_providers = node.credentials.providers()?;
-    node.registries.apply(&mut config)?;
-    node.runtime.apply(&mut config)?;
+    config.credential_providers = problems.check(node.credentials.providers()).unwrap_or_default();
+    problems.check(node.registries.apply(&mut config));
+    problems.check(node.runtime.apply(&mut config));
+    problems.into_result()?;
+
     config.server = Some((SocketAddr::new(address, KUBELET_PORT), tls));
     Ok(config)
 }

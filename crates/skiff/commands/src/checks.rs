@@ -4,20 +4,21 @@ use anyhow::Result;
 use clap::Parser;
 use kube_proxy::ProxyMode;
 use kubelet::config::RuntimeKind;
+use kubelet::config::eviction::Signal;
 use pod_network::Mode;
-use preflight::{CheckConfigFlags, Node, Runtime, Setup};
+use preflight::{CheckConfigFlags, Finding, Node, Runtime, Setup};
+use settings::problems::Problems;
 
-use crate::cli::{self, Command, Flags};
+use crate::cli::{Command, Flags};
 use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
-use crate::{agent, damaged_files, server};
+use crate::{agent, damaged_files, server, validation};
+
+const CORRECT: &str = "Correct the flag or the configuration file.";
 
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
-    let (line, _) = cli::stock_command_line(flags.command_line().into_iter());
-    for warning in &line.warnings {
-        tracing::warn!("{warning}");
-    }
+    let (line, sources) = validation::stock_command_line(flags.command_line().into_iter());
 
-    let (validation, setup, files, node) = match Flags::parse_from(line.words).command {
+    let (validation, setup, mut files, node) = match Flags::parse_from(line.words).command {
         Command::Server(flags) => {
             let ha =
                 managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
@@ -55,7 +56,49 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
         Some(missing) => Err(missing.context("the data directory lacks its disk")),
         None => ownership,
     };
-    preflight::check_config(&setup, ownership.and(validation).and(registries_check), files).await
+
+    let mut problems = Problems::default();
+    for result in [ownership, validation, registries_check] {
+        problems.check(result);
+    }
+    let mut settings = Vec::new();
+    match problems.into_result() {
+        Ok(()) => settings.push(Finding::passed(format!("the settings of skiff {role} are valid"))),
+        Err(error) => {
+            for problem in Problems::of(sources.locate(error)) {
+                settings
+                    .extend(format!("{problem:#}").lines().map(|message| Finding::failure(message, CORRECT)));
+            }
+        }
+    }
+    settings.extend(line.warnings.into_iter().map(|warning| Finding::warning(warning, CORRECT)));
+
+    if setup.node.is_some() {
+        files.extend(check_disk_space(&node));
+    }
+    preflight::check_config(&setup, settings, files).await
+}
+
+/// A warning if the kubelet would evict every pod. Invalid settings have a finding of their own.
+fn check_disk_space(node: &NodeFlags) -> Option<Finding> {
+    let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
+    let pressure = agent::kubelet_settings(node).ok()?.pressure;
+    let disk = node.data_dir.ancestors().find_map(|directory| host::system::disk(directory).ok())?;
+
+    let threshold = |signal| pressure.hard_threshold_reservation(signal, disk.total);
+    let needed = threshold(Signal::NodeFsAvailable).max(threshold(Signal::ImageFsAvailable));
+    if disk.available >= needed {
+        return None;
+    }
+    Some(Finding::warning(
+        format!(
+            "the disk of {} has {} MiB free, and below {} MiB the kubelet evicts all pods",
+            node.data_dir.display(),
+            disk.available >> 20,
+            needed >> 20
+        ),
+        "Free some space, or lower the threshold with --kubelet-arg 'eviction-hard=memory.available<100Mi,nodefs.available<1%'.",
+    ))
 }
 
 impl ServerFlags {

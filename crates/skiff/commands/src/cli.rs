@@ -8,7 +8,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use cloud::options::CloudControllerManagerFlags;
 use controllers::options::KubeControllerManagerFlags;
-use field_support::flags::{CommandLine, Program};
+use field_support::flags::Program;
 use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
@@ -77,7 +77,7 @@ pub fn insert_component_subcommand(words: impl Iterator<Item = OsString>) -> Vec
 }
 
 /// The components that read upstream's flags.
-static PROGRAMS: &[&Program] = &[
+pub static PROGRAMS: &[&Program] = &[
     &apiserver::options::PROGRAM,
     &scheduler::options::PROGRAM,
     &controllers::options::PROGRAM,
@@ -85,41 +85,6 @@ static PROGRAMS: &[&Program] = &[
     &kubelet::options::PROGRAM,
     &kube_proxy::options::PROGRAM,
 ];
-
-/// Rewrites a component's stock flags for clap, and adds those of config.yaml. Exits if one is refused, and after `--version`.
-pub fn stock_command_line(words: impl Iterator<Item = OsString>) -> (CommandLine, command_line::CommandLine) {
-    let mut words = insert_component_subcommand(words);
-    let absent_features = envtest::api_server::remove_absent_features(&mut words);
-    let line = field_support::flags::translate(PROGRAMS, Flags::command, words);
-    let line = line.unwrap_or_else(|error| clap::Error::raw(ErrorKind::InvalidValue, error + "\n").exit());
-    if line.version {
-        println!("Kubernetes {}", api_machinery::VERSION);
-        std::process::exit(0);
-    }
-
-    let complete =
-        command_line::CommandLine::complete(Flags::command(), line.words, &Origin::of_this_process());
-    let complete = complete.unwrap_or_else(|error| exit_with_invalid_settings(error));
-    let warnings = [absent_features, line.warnings, complete.warnings.clone()].concat();
-    (CommandLine { words: complete.words(), warnings, ..line }, complete)
-}
-
-/// Prints every problem as a usage error. The log is not installed yet, since its flags are among the settings.
-fn exit_with_invalid_settings(error: anyhow::Error) -> ! {
-    let problems = match error.downcast::<command_line::InvalidSettings>() {
-        Ok(invalid) => {
-            for warning in &invalid.warnings {
-                eprintln!("warning: {}", api_machinery::terminal::escape(warning));
-            }
-            invalid.problems
-        }
-        Err(error) => vec![format!("{error:#}")],
-    };
-
-    let lines: Vec<_> = problems.iter().map(|problem| api_machinery::terminal::escape(problem)).collect();
-    let message = lines.join("\nerror: ");
-    clap::Error::raw(ErrorKind::InvalidValue, message + "\n").exit()
-}
 
 /// Parses a command line. `--help` works beside a flag whose value is refused, such as a file that does not exist yet.
 pub fn parse(words: &[OsString]) -> Result<Flags, clap::Error> {
@@ -232,7 +197,7 @@ pub enum Command {
 /// Parses the command line of a systemd unit, for `install` and `upgrade`.
 pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     let words = std::iter::once("skiff").chain(command.iter().map(String::as_str)).map(OsString::from);
-    let line = command_line::CommandLine::complete(Flags::command(), words.collect(), origin)?;
+    let line = command_line::CommandLine::complete(Flags::command(), PROGRAMS, words.collect(), origin)?;
     let flags = Flags::try_parse_from(line.words());
     let command = flags.map_err(|error| anyhow!("{}", error.to_string().trim_end()))?.command;
 

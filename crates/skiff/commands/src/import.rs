@@ -1,33 +1,37 @@
 //! Gives `skiff import` a client, the server's flags and the simulation of `what-if`.
 
-use anyhow::{Context as _, Result, bail};
-use clap::{CommandFactory as _, Parser as _};
-use import::command::{Dependencies, ImportFlags};
+use anyhow::{Context as _, Result};
+use clap::CommandFactory as _;
+use import::command::{Dependencies, ImportFlags, ServerMachine};
 use why::KubeconfigFlags;
 
 use crate::cli::{Command, Flags};
+use crate::validation;
 
 pub async fn run(flags: ImportFlags) -> Result<()> {
-    let kubeconfig = KubeconfigFlags::of_file(&flags.kubeconfig);
+    let Some(kubeconfig) = &flags.kubeconfig else { return import::command::copy_files(&flags).await };
+    let kubeconfig = KubeconfigFlags::of_file(kubeconfig);
     let session = kubeconfig.connect(None, settings::config_file::data_dir).context("--kubeconfig")?;
 
     let dependencies = Dependencies {
         client: session.client,
         program: Flags::command(),
-        check_component_args,
+        check_settings,
         rehearse: what_if::rehearse_import,
     };
     import::command::run(flags, dependencies).await
 }
 
-fn check_component_args(arguments: &[String]) -> Result<()> {
-    let mut words: Vec<std::ffi::OsString> = vec!["skiff".into(), "server".into()];
-    words.extend(arguments.iter().map(Into::into));
-    let Command::Server(flags) = Flags::try_parse_from(words)?.command else { bail!("not a server's flags") };
+/// Validates a server's flags as its start would. Some can only be validated on its own machine.
+fn check_settings(arguments: &[String], machine: ServerMachine) -> Result<()> {
+    let command = validation::parse_node_command(&[&["server".to_owned()], arguments].concat())?;
 
-    // Their warnings would come before the report. The server logs them at its start.
-    let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
-    let cluster_cidrs = flags.node.addressing.cluster_cidrs();
-    flags.components.parse(&mut apiserver::Config::default(), &cluster_cidrs, false)?;
-    crate::agent::check_component_args(&flags.node)
+    match (&command, machine) {
+        (Command::Server(flags), ServerMachine::This) => {
+            // The warnings would come before the report. The server logs them at its start.
+            let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
+            crate::server::validate(flags)
+        }
+        _ => validation::check_components(&command),
+    }
 }

@@ -30,6 +30,7 @@ mod node_token;
 mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;
+mod runtime_classes;
 mod server;
 mod server_condition;
 mod service;
@@ -39,6 +40,7 @@ mod stored_version;
 mod tasks;
 mod thread_floor;
 mod upgrade;
+mod validation;
 mod volumes;
 mod why;
 mod workers;
@@ -61,7 +63,7 @@ pub fn main() -> ExitCode {
         return exit_code;
     }
 
-    let (line, sources) = cli::stock_command_line(std::env::args_os());
+    let (line, sources) = validation::stock_command_line(std::env::args_os());
     let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
@@ -168,7 +170,7 @@ fn run(command: Command) -> Result<()> {
     }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = command {
-        return local_cluster::commands::run(flags);
+        return local_cluster::commands::run(flags, validation::check_node_command);
     }
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
@@ -247,7 +249,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
             console::command::run(flags, settings::config_file::data_dir, shutdown).await
         }
         Command::CheckConfig(flags) => checks::run(flags).await,
-        Command::Install(flags) => installer::install::run(flags, cli::parse_service).await,
+        Command::Install(flags) => installer::install::run(flags, validation::parse_new_service).await,
         Command::Upgrade(flags) => upgrade::run(*flags, cli::parse_service, shutdown).await,
         Command::Service(command) => {
             installer::service_command::run(command, cli::parse_service, shutdown.cancelled()).await

@@ -25,6 +25,7 @@ use managed_etcd::HighAvailability;
 use pki::Names;
 use rotation::ServerCertificates;
 use settings::cluster::ClusterSettings;
+use settings::problems::Problems;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
 use supervisor::Reports;
@@ -37,7 +38,10 @@ use crate::node_process::AgentProcess;
 use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
-use crate::{control_plane_vip, load_balancers, local_storage, node_process, node_token, stored_version};
+use crate::{
+    control_plane_vip, load_balancers, local_storage, node_process, node_token, runtime_classes,
+    stored_version,
+};
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {
@@ -46,17 +50,13 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let join_handler = crate::high_availability::configure(&mut ha, &mut flags)?;
-    let mut plan = ServerConfig::from_flags(&flags)?;
-    flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
+    let (mut plan, addons, snapshots, volumes) = configure(&mut flags)?;
     plan.config.join = Some(join_handler);
 
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
         flags.node.registries.check(&plan.data_dir, flags.node.container_runtime_endpoint.is_some()).await?;
     }
-    let addons = addons_config(&flags)?;
-    let snapshots = backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
-    let volumes = crate::volumes::controller_config(&flags)?;
 
     // Bound first, so that a port conflict is reported at once.
     let listener = transport::reservation::bind(plan.listen)
@@ -102,6 +102,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(renewal);
 
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
+    if !flags.packaged.is_disabled(runtime_classes::NAME) {
+        components.spawn_boxed(runtime_classes::run(context.clone()));
+    }
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if let Some(mut config) = volumes {
         config.after_new_key = crate::volumes::snapshot_hook(&flags, &datastore)?;
@@ -246,17 +249,39 @@ pub async fn start_api_server_only(flags: &ServerFlags) -> Result<(Arc<ApiServer
 
 /// Validates the flags as a start does.
 pub fn validate(flags: &ServerFlags) -> Result<()> {
-    flags.ha.check()?;
-    backup::Scheduler::new(flags.installation()?, &flags.snapshots)?;
-    crate::volumes::controller_config(flags)?;
-    flags.datastore.clone().set_prefix(ServerConfig::from_flags(flags)?.config.etcd_prefix.as_deref())?;
-    addons_config(flags).map(drop)
+    let mut problems = Problems::default();
+    problems.check(flags.ha.check());
+    problems.check(configure(&mut flags.clone()));
+    problems.into_result()
+}
+
+/// The configuration of each part of a server. The error has the problems of all parts.
+fn configure(
+    flags: &mut ServerFlags,
+) -> Result<(ServerConfig, addons::Config, backup::Scheduler, Option<volume_data::controller::Config>)> {
+    let mut problems = Problems::default();
+    let plan = problems.check(ServerConfig::from_flags(flags));
+    // Snapshots need the prefix.
+    if let Some(plan) = &plan {
+        problems.check(flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref()));
+    }
+    let addons = problems.check(addons_config(flags));
+    let snapshots = problems.check(backup::Scheduler::new(flags.installation()?, &flags.snapshots));
+    let volumes = problems.check(crate::volumes::controller_config(flags));
+
+    match (plan, addons, snapshots, volumes) {
+        (Some(plan), Some(addons), Some(snapshots), Some(volumes)) => {
+            problems.into_result().map(|()| (plan, addons, snapshots, volumes))
+        }
+        _ => Err(problems.into_error()),
+    }
 }
 
 fn addons_config(flags: &ServerFlags) -> Result<addons::Config> {
     let node = &flags.node;
     let disabled = &flags.packaged.disable;
-    flags.addons.config(&node.data_dir, &node.name()?, disabled, &settings::packaged::COMPONENTS)
+    let components = [&settings::packaged::COMPONENTS[..], &[runtime_classes::NAME]].concat();
+    flags.addons.config(&node.data_dir, &node.name()?, disabled, &components)
 }
 
 /// Validates the settings that the server shares with its agents.
@@ -295,14 +320,15 @@ struct ServerConfig {
 
 impl ServerConfig {
     fn from_flags(flags: &ServerFlags) -> Result<ServerConfig> {
-        let shared = shared_settings(flags)?;
+        let mut problems = Problems::default();
+        let shared = problems.check(shared_settings(flags));
         let advertise_address = flags.serving.advertise_address(flags.node.addressing.api_server_ip());
-        flags.node.addressing.check_advertised(advertise_address)?;
-        refuse_url_credentials(flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url))
-            .context("--control-plane-endpoint")?;
+        problems.check(flags.node.addressing.check_advertised(advertise_address));
+        let endpoints = flags.control_plane_endpoint.iter().map(|endpoint| &endpoint.url);
+        problems.check(refuse_url_credentials(endpoints).context("--control-plane-endpoint"));
 
         if !flags.disable_agent {
-            crate::agent::check_component_args(&flags.node)?;
+            problems.check(crate::agent::check_component_args(&flags.node));
         } else if !flags.node.kubelet.kubelet_arg.is_empty()
             || !flags.node.kube_proxy.kube_proxy_arg.is_empty()
         {
@@ -314,22 +340,33 @@ impl ServerConfig {
 
         let address = flags.node.address();
         let mut config = api_server_config(flags, advertise_address);
+        let cluster_cidrs = flags.node.addressing.cluster_cidrs();
+        let components = problems.check(flags.components.parse(
+            &mut config,
+            &cluster_cidrs,
+            !flags.load_balancer_pool.is_empty(),
+        ));
+        let vip = problems.check(control_plane_vip::config(flags).context("--control-plane-vip"));
+        let address_pool = problems.check(load_balancers::provider(flags, address));
+
+        let (Some(shared), Some(components), Some(vip), Some(address_pool)) =
+            (shared, components, vip, address_pool)
+        else {
+            return Err(problems.into_error());
+        };
+        problems.into_result()?;
 
         let names = certificate_names(flags)?;
         Ok(ServerConfig {
             data_dir: flags.node.data_dir.clone(),
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
-            vip: control_plane_vip::config(flags).context("--control-plane-vip")?,
+            vip,
             shared,
             listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
-            components: flags.components.parse(
-                &mut config,
-                &flags.node.addressing.cluster_cidrs(),
-                !flags.load_balancer_pool.is_empty(),
-            )?,
+            components,
             config,
-            address_pool: load_balancers::provider(flags, address)?,
+            address_pool,
             service_lb: load_balancers::service_lb(flags),
             local_storage: !flags.packaged.is_disabled("local-storage"),
             signing_duration: flags
@@ -496,6 +533,12 @@ fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserve
     let service_cidrs = node.addressing.service_cidrs();
     let is_store_shared = !flags.datastore.datastore_endpoint.is_empty();
     let (annotation, value) = service_lb::ENABLED_ANNOTATION;
+    if let Some(reported) = &flags.reported_version {
+        tracing::warn!(
+            "--reported-version: /version says {reported}, but the APIs and their behaviour are those of {}",
+            api_machinery::VERSION
+        );
+    }
 
     apiserver::Config {
         service_cidr: service_cidrs[0],
@@ -511,6 +554,7 @@ fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserve
         history: flags.history.recorder(&node.data_dir, is_store_shared),
         runs_components: !is_store_shared,
         stale_reads_without_quorum: flags.datastore.stale_reads_without_quorum,
+        reported_version: flags.reported_version.clone(),
         egress: egress_mode(flags.egress_selector_mode),
         ..apiserver::Config::default()
     }

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use offload::PathExt;
 
+use crate::create::CheckNodeCommand;
 use crate::layout::{self, DEFAULT_NAME, Layout};
 use crate::load::{self, Archive};
 use crate::options::CreateFlags;
@@ -139,7 +140,7 @@ enum Access {
 }
 
 /// Runs one command. It changes namespaces, so the process must not have started a thread.
-pub fn run(mut flags: ClusterFlags) -> Result<()> {
+pub fn run(mut flags: ClusterFlags, check: CheckNodeCommand) -> Result<()> {
     match &flags.command {
         ClusterCommand::RunSwitch { directory } => return switch_process::run(directory),
         ClusterCommand::RunNode { directory, node } => return init::run(directory, node),
@@ -158,7 +159,7 @@ pub fn run(mut flags: ClusterFlags) -> Result<()> {
 
     let layout = match &flags.command {
         ClusterCommand::List => return list(&root, caller),
-        ClusterCommand::Create(create) => return create_cluster(&root, flags.name, create),
+        ClusterCommand::Create(create) => return create_cluster(&root, flags.name, create, check),
         // Deletion never falls back to the cluster of the current context.
         ClusterCommand::Delete { cluster } => {
             Layout::new(&root, cluster.as_deref().or(flags.name.as_deref()).unwrap_or(DEFAULT_NAME))?
@@ -187,7 +188,12 @@ fn is_owned_by_user(layout: &Layout) -> bool {
     layout.directory.stat().is_ok_and(|found| found.uid() == nix::unistd::geteuid().as_raw())
 }
 
-fn create_cluster(root: &Path, name: Option<String>, flags: &CreateFlags) -> Result<()> {
+fn create_cluster(
+    root: &Path,
+    name: Option<String>,
+    flags: &CreateFlags,
+    check: CheckNodeCommand,
+) -> Result<()> {
     let is_ordinary_user = !user_namespace::is_privileged() && !sudo::has_dropped_root();
     let file = flags.read_file()?;
     let layout = Layout::new(root, flags.cluster_name(name, &file).as_deref().unwrap_or(DEFAULT_NAME))?;
@@ -205,7 +211,7 @@ fn create_cluster(root: &Path, name: Option<String>, flags: &CreateFlags) -> Res
     }
     ensure!(!flags.as_root || user_namespace::is_privileged(), "--as-root needs root; run it with sudo");
 
-    create::create(&layout, flags.plan(file, is_ordinary_user)?, flags)
+    create::create(&layout, flags.plan(file, is_ordinary_user)?, flags, check)
 }
 
 fn delete(layout: &Layout) -> Result<()> {

@@ -19,8 +19,11 @@ use crate::{
     switch, user_namespace,
 };
 
+/// Validates `server` or `agent` and its flags, as a start does. The binary provides this, since it defines the flags.
+pub type CheckNodeCommand = fn(&[String]) -> Result<()>;
+
 /// Creates a cluster and waits for its nodes. Removes it again on failure or interruption.
-pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
+pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags, check: CheckNodeCommand) -> Result<()> {
     let mut description = plan.description;
     if layout.directory.exists() {
         // The dry run that decides who gets the cluster must not lead to a second one of this name, for root.
@@ -43,6 +46,10 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags) -> Result<()> {
                 .with_context(|| format!("cannot read {archive}"))?;
         }
         user_namespace::enter(layout)?;
+        // Invalid flags are no reason to give the cluster to root.
+        if !sudo::has_dropped_root() {
+            check_node_commands(layout, &description, check)?;
+        }
         println!("{:#}", json!({"name": layout.name, "images": plan.images, "settings": description}));
         return Ok(());
     }
@@ -66,6 +73,25 @@ fn exists_message(layout: &Layout) -> String {
         "cluster {:?} already exists; choose another name, change it with `skiff cluster update`, or run `skiff cluster delete {0}`",
         layout.name
     )
+}
+
+fn check_node_commands(layout: &Layout, description: &Description, check: CheckNodeCommand) -> Result<()> {
+    if !description.volumes.is_empty() {
+        progress::note(
+            "the nodes' flags were not validated, since they may name files that only the nodes see",
+        );
+        return Ok(());
+    }
+
+    for number in 0..description.nodes.len() {
+        let role = if number < description.servers { "server" } else { "agent" };
+        let mut command = vec![role.to_owned()];
+        command.extend(nodes::configured_arguments(description, number));
+        // It does not exist yet, and keeps the host's own installation out of this.
+        command.push(format!("--data-dir={}", layout.directory.display()));
+        check(&command).with_context(|| format!("{role} would not start"))?;
+    }
+    Ok(())
 }
 
 async fn create_or_roll_back(

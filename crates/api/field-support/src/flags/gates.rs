@@ -106,7 +106,8 @@ pub fn check(name: &str, enabled: bool) -> Result<Option<String>, GateError> {
     match gate.enabled {
         None => Ok(Some(format!("{name} has no effect: {}", gate.reason()))),
         Some(fixed) if fixed == enabled => Ok(None),
-        Some(_) if gate.accepts_either => {
+        // Upstream's default asks for nothing: a cluster without the flag would be the same.
+        Some(_) if gate.accepts_either || (enabled && gate.is_default) => {
             Ok(Some(format!("{name}={enabled} has no effect: {}", gate.reason())))
         }
         Some(_) => Err(GateError::Unsupported { gate, enabled }),

@@ -13,6 +13,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
+use clap::error::ErrorKind;
 use clap::{Args, Command};
 pub use syntax::{ValueError, parse_bool};
 use table::{FlagClass, FlagEntry};
@@ -63,30 +64,39 @@ impl Program {
     /// Rewrites the arguments of the standalone program for `command`. The error names every refused flag.
     pub fn translate(&self, command: &Command, words: &[OsString]) -> Result<CommandLine, String> {
         let mut entries = self.entries();
-        entries.retain(|entry| entry.class != FlagClass::Embedded);
-        self.rewrite(command, &entries, words)
+        entries.retain(|entry| !entry.class.is_honoured_standalone());
+
+        let mut errors = Vec::new();
+        let line = self.rewrite(command, &entries, words, &mut errors);
+        if errors.is_empty() { Ok(line) } else { Err(errors.join("\n")) }
     }
 
     /// Parses the `name=value` arguments of a flag such as `--kube-apiserver-arg`. Also returns the warnings to log.
+    /// The error has a line for each invalid argument.
     pub fn parse_args<T: Args>(&self, args: &[impl AsRef<str>]) -> Result<(T, Vec<String>), String> {
         let command = T::augment_args(Command::new(self.name).no_binary_name(true).disable_help_flag(true));
         let entries = self.entries();
 
         let mut words = Vec::new();
+        let mut errors = Vec::new();
         for arg in args {
             let word = OsString::from(format!("--{}", arg.as_ref().trim_start_matches('-')));
             let (name, value) = syntax::split_flag(&word).unwrap_or_default();
             match takes_no_value(&command, &entries, &name) {
-                None if name.contains(char::is_whitespace) => return Err("expected name=value".to_owned()),
-                None => return Err(format!("{} has no flag {name:?}", self.name)),
-                Some(false) if value.is_none() => return Err(format!("{name} needs a value: {name}=VALUE")),
+                None if name.contains(char::is_whitespace) => errors.push("expected name=value".to_owned()),
+                None => errors.push(format!("{} has no flag {name:?}", self.name)),
+                Some(false) if value.is_none() => errors.push(format!("{name} needs a value: {name}=VALUE")),
                 Some(_) => words.push(word),
             }
         }
 
-        let line = self.rewrite(&command, &entries, &words)?;
+        let line = self.rewrite(&command, &entries, &words, &mut errors);
         if line.version {
-            return Err("--version cannot be set here: use `skiff version`".to_owned());
+            errors.push("--version cannot be set here: use `skiff version`".to_owned());
+        }
+        errors.extend(invalid_values(&command, &line.words));
+        if !errors.is_empty() {
+            return Err(errors.join("\n"));
         }
 
         let parsed = command.try_get_matches_from(line.words).and_then(|found| T::from_arg_matches(&found));
@@ -135,10 +145,10 @@ impl Program {
         command: &Command,
         entries: &[FlagEntry],
         words: &[OsString],
-    ) -> Result<CommandLine, String> {
-        let (settings, others) = split_known_flags(command, entries, words)?;
+        errors: &mut Vec<String>,
+    ) -> CommandLine {
+        let (settings, others) = split_known_flags(command, entries, words, errors);
         let mut line = CommandLine::default();
-        let mut errors = Vec::new();
         let mut gates = BTreeMap::new();
 
         for (index, Setting { name, value }) in settings.iter().enumerate() {
@@ -168,9 +178,14 @@ impl Program {
                 }
                 let reason = entry.reason;
                 match entry.class {
-                    FlagClass::Warned => line.warnings.push(format!("--{name} has no effect: {reason}")),
+                    FlagClass::Warned | FlagClass::Ignored => {
+                        line.warnings.push(format!("--{name} has no effect: {reason}"))
+                    }
                     FlagClass::Refused => errors.push(format!("--{name} is not supported: {reason}")),
                     FlagClass::Embedded => errors.push(format!("--{name} cannot be set here: {reason}")),
+                    FlagClass::Translated => {
+                        errors.push(format!("--{name} cannot be set here: use --{reason}"))
+                    }
                 }
             } else if let Some(flag) = flag {
                 line.words.extend(syntax::clap_argument(flag, name, value));
@@ -186,7 +201,7 @@ impl Program {
         }
 
         line.words.extend(others);
-        if errors.is_empty() { Ok(line) } else { Err(errors.join("\n")) }
+        line
     }
 
     fn apply_common_flag(&self, name: &str, value: &str, line: &mut CommandLine) -> Result<(), ValueError> {
@@ -202,6 +217,20 @@ impl Program {
         }
         Ok(())
     }
+}
+
+/// Tries each word alone, since clap stops at the first invalid value.
+fn invalid_values(command: &Command, words: &[OsString]) -> Vec<String> {
+    let mut parser = command.clone();
+    let mut errors = Vec::new();
+    for word in words {
+        if let Err(error) = parser.try_get_matches_from_mut([word])
+            && matches!(error.kind(), ErrorKind::InvalidValue | ErrorKind::ValueValidation)
+        {
+            errors.push(summarize_clap_error(&error));
+        }
+    }
+    errors
 }
 
 /// The first paragraph of clap's message on one line, without the usage that follows it.
@@ -233,7 +262,8 @@ fn split_known_flags(
     command: &Command,
     entries: &[FlagEntry],
     words: &[OsString],
-) -> Result<(Vec<Setting>, Vec<OsString>), String> {
+    errors: &mut Vec<String>,
+) -> (Vec<Setting>, Vec<OsString>) {
     let mut settings = Vec::new();
     let mut others = Vec::new();
     let mut words = words.iter();
@@ -244,17 +274,22 @@ fn split_known_flags(
                 others.push(word.clone());
                 continue;
             }
-            (Some(true), None) => "true".into(),
+            (Some(true), None) => Ok("true".into()),
             (Some(true), Some(value)) if name != "version" => {
-                let value = syntax::parse_bool(&value.to_string_lossy());
-                value.map_err(|problem| format!("--{name}: {problem}"))?.to_string().into()
+                match syntax::parse_bool(&value.to_string_lossy()) {
+                    Ok(switch) => Ok(switch.to_string().into()),
+                    Err(problem) => Err(format!("--{name}: {problem}")),
+                }
             }
-            (Some(_), Some(value)) => value,
-            (Some(false), None) => words.next().ok_or_else(|| format!("--{name} needs a value"))?.clone(),
+            (Some(_), Some(value)) => Ok(value),
+            (Some(false), None) => words.next().cloned().ok_or_else(|| format!("--{name} needs a value")),
         };
-        settings.push(Setting { name, value });
+        match value {
+            Ok(value) => settings.push(Setting { name, value }),
+            Err(error) => errors.push(error),
+        }
     }
-    Ok((settings, others))
+    (settings, others)
 }
 
 /// Rewrites a whole command line of `root` if its subcommand is one of `programs`. Any other is returned as it is.

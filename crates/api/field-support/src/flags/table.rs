@@ -1,9 +1,11 @@
 //! Parses the table of a program's upstream flags that have no effect.
 //!
 //! ```text
-//! warned   name name:bool name=value;value | what Skiff does instead
-//! refused  name name=false                 | why
-//! embedded name                            | the flag of `skiff server` to use instead
+//! warned     name name:bool name=value;value | what Skiff does instead
+//! refused    name name=false                 | why
+//! embedded   name                            | what to do instead in `skiff server`
+//! ignored    name                            | what `skiff server` does instead
+//! translated name                            | the name of the flag of `skiff server` that it sets
 //! ```
 //!
 //! Values after `=` describe what Skiff does anyway, and pass without a message, as does an empty value. A flag is a boolean
@@ -28,6 +30,17 @@ pub enum FlagClass {
     Refused,
     /// `embedded`: a standalone component honours it, but `skiff server` and `skiff agent` set it themselves.
     Embedded,
+    /// `ignored`: a standalone component honours it. In `skiff server` and `skiff agent` it is warned about.
+    Ignored,
+    /// `translated`: a standalone component honours it. In `skiff server` and `skiff agent` it sets a flag of theirs.
+    Translated,
+}
+
+impl FlagClass {
+    /// Whether a standalone component honours the flag.
+    pub fn is_honoured_standalone(self) -> bool {
+        !matches!(self, FlagClass::Warned | FlagClass::Refused)
+    }
 }
 
 /// One flag's entry in a table.
@@ -41,7 +54,7 @@ pub struct FlagEntry {
     pub is_bool: bool,
     /// Values that pass without a message.
     pub accepted: Vec<&'static str>,
-    /// The explanation for the user.
+    /// The explanation for the user, or for [`FlagClass::Translated`] the name of the other flag.
     pub reason: &'static str,
 }
 
@@ -65,6 +78,8 @@ pub(super) fn parse(tables: &[&'static str]) -> Vec<FlagEntry> {
             "warned" => FlagClass::Warned,
             "refused" => FlagClass::Refused,
             "embedded" => FlagClass::Embedded,
+            "ignored" => FlagClass::Ignored,
+            "translated" => FlagClass::Translated,
             _ => panic!("unknown class of flags: {class}"),
         };
 

@@ -85,7 +85,7 @@ fn errors_name_every_flag_and_no_value() {
         ("--weather", "unexpected argument '--weather'"),
         ("--feature-gates=SidecarContainers", "--feature-gates: \"SidecarContainers\" is not NAME=true"),
         ("--feature-gates=SidecarContainers=false", "SidecarContainers=false is not supported"),
-        ("--feature-gates=MemoryQoS=true", "MemoryQoS=true is not supported"),
+        ("--feature-gates=CSIVolumeHealth=true", "CSIVolumeHealth=true is not supported"),
         ("--feature-gates=Weather=true", "unrecognized feature gate \"Weather\""),
     ] {
         let error = run(line).expect_err(line);
@@ -107,6 +107,19 @@ fn embedded_components_take_names_and_values() {
     ] {
         assert_eq!(parse(&[arg, "switch"]).expect_err(arg), message);
     }
+}
+
+#[test]
+fn every_invalid_argument_is_reported() {
+    let args = ["weather=1", "switch=maybe", "port=1", "file", "feature-gates=Weather=true"];
+    let error = EXAMPLE.parse_args::<ExampleFlags>(&args).expect_err("invalid");
+    assert_eq!(error.lines().count(), args.len(), "{error}");
+}
+
+#[test]
+fn an_absent_feature_that_upstream_has_by_default_is_only_warned_about() {
+    let (_, warnings) = EXAMPLE.parse_args::<ExampleFlags>(&["feature-gates=MemoryQoS=true"]).expect("valid");
+    assert!(warnings[0].starts_with("--feature-gates: MemoryQoS=true has no effect"), "{warnings:?}");
 }
 
 #[test]

@@ -135,7 +135,7 @@ pub fn check_files(machine: &Machine) -> Vec<Concern> {
         concerns.push(Concern::new(
             "Images would be pulled without the mirrors and credentials of /etc/rancher/k3s/registries.yaml."
                 .to_owned(),
-            "Copy it to /etc/skiff on every machine.",
+            "Copy it to /etc/skiff on every machine, as skiff import --files does.",
         ));
     }
 
@@ -147,7 +147,7 @@ pub fn check_files(machine: &Machine) -> Vec<Concern> {
             "agent/etc/kubelet.conf.d" => {
                 "Copy them to a directory that you name in kubelet-arg: config-dir.".to_owned()
             }
-            _ => format!("Copy them to {directory} in Skiff's data directory."),
+            _ => format!("Copy them to {directory} in Skiff's data directory, as skiff import --files does."),
         };
         concerns.extend(Concern::about(paths, "Skiff would not read these files", &remedy));
     }

@@ -14,6 +14,8 @@ use crate::config_file::ConfigFile;
 const MAX_VALUES: usize = 1000;
 /// No further key is read once this many problems are known.
 const MAX_PROBLEMS: usize = 100;
+/// The most keys that are not flags of the command. Each may cost a warning.
+const MAX_SKIPPED: usize = 1000;
 
 /// A flag's value, and its file, line and key.
 #[derive(Clone, Debug)]
@@ -31,16 +33,17 @@ pub(super) fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg>
     })
 }
 
-/// The values of each flag by its long name, after all files. `skip` returns whether it has dealt with an
-/// unknown key. Invalid settings are left out, and added to `problems`.
+/// The values of each flag by its long name, after all files. `skip` gets each key that is not a
+/// flag, and its location. Invalid settings are left out, and added to `problems`.
 pub(super) fn merge(
     command: &Command,
     files: &[ConfigFile],
     problems: &mut Vec<String>,
-    mut skip: impl FnMut(&str, &Setting, String) -> bool,
+    mut skip: impl FnMut(&str, &Setting, String),
 ) -> BTreeMap<String, Vec<FileValue>> {
     let mut merged: BTreeMap<String, Vec<FileValue>> = BTreeMap::new();
     let mut parser = command.clone().no_binary_name(true);
+    let mut skipped = 0;
     for (file, setting) in files.iter().flat_map(|file| file.settings.iter().map(move |one| (file, one))) {
         if problems.len() >= MAX_PROBLEMS {
             problems.truncate(MAX_PROBLEMS);
@@ -49,12 +52,15 @@ pub(super) fn merge(
         }
 
         let key = setting.key.strip_suffix('+').unwrap_or(&setting.key);
-        let location = |line: usize| format!("{}: line {line}: {}", file.path.display(), key.escape_debug());
+        let location = |line: usize| location(file, line, key);
         let Some((flag, name)) = find_configurable_flag(command, key) else {
-            if !skip(key, setting, location(setting.line)) {
-                let message = unknown_setting_message(&mut parser, key);
-                problems.push(format!("{}: {message}", location(setting.line)));
+            skipped += 1;
+            if skipped > MAX_SKIPPED {
+                problems
+                    .push(format!("{}: more than {MAX_SKIPPED} keys are not flags", location(setting.line)));
+                break;
             }
+            skip(key, setting, location(setting.line));
             continue;
         };
 
@@ -78,6 +84,10 @@ pub(super) fn merge(
     merged
 }
 
+pub(super) fn location(file: &ConfigFile, line: usize, key: &str) -> String {
+    format!("{}: line {line}: {}", file.path.display(), key.escape_debug())
+}
+
 /// The flag that a key of a file sets, and its long name.
 fn find_configurable_flag<'a>(command: &'a Command, key: &str) -> Option<(&'a Arg, &'a str)> {
     let flag = find_flag(command, key)?;
@@ -98,12 +108,13 @@ fn describe_excess_values(flag: &Arg, earlier: usize, setting: &Setting) -> Opti
     None
 }
 
-fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
+pub(super) fn unknown_setting_message(command: &Command, key: &str) -> String {
     let spelled = key.trim_start_matches('-').replace('_', "-");
     if spelled != key && super::k3s::find(&spelled).is_some() {
-        return format!("unknown setting; did you mean {spelled}?");
+        return format!("unknown setting, skipped; did you mean {spelled}?");
     }
 
+    let mut parser = command.clone().no_binary_name(true);
     let similar = match parser.try_get_matches_from_mut([format!("--{spelled}")]) {
         Err(error) if error.kind() == ErrorKind::UnknownArgument => {
             error.get(ContextKind::SuggestedArg).map(ToString::to_string)
@@ -112,8 +123,8 @@ fn unknown_setting_message(parser: &mut Command, key: &str) -> String {
         _ => None,
     };
     match similar {
-        Some(name) => format!("unknown setting; did you mean {}?", name.trim_start_matches('-')),
-        None => format!("unknown setting; `skiff {} --help` lists the flags", parser.get_name()),
+        Some(name) => format!("unknown setting, skipped; did you mean {}?", name.trim_start_matches('-')),
+        None => format!("unknown setting, skipped; `skiff {} --help` lists the flags", parser.get_name()),
     }
 }
 

@@ -51,7 +51,7 @@ fn translate_foreign(name: &str, value: &str) -> Translation {
     let mut settings = K3sSettings::default();
     settings.add_typed(flag, value.to_owned());
 
-    let mut evaluation = settings.evaluate();
+    let mut evaluation = settings.evaluate(None);
     match evaluation.problems.pop().or(evaluation.warnings.pop()) {
         Some(remark) => Translation::Unsupported { name: name.to_owned(), reason: remark.reason },
         None if evaluation.flags.is_empty() => Translation::Implied,

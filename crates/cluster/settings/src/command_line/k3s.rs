@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use api_machinery::decode::yaml::Setting;
 
 const TABLE: &str = include_str!("k3s.txt");
+/// These ask for what Skiff does anyway if they repeat the server's one port.
+const PORT_FLAGS: [&str; 2] = ["advertise-port", "supervisor-port"];
+const DEFAULT_PORT: &str = "6443";
 
 /// What becomes of a value that asks for something other than Skiff's own behaviour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +140,8 @@ impl K3sSettings {
         self.0.insert(flag.name, GivenFlag { flag, values, location, is_typed: false });
     }
 
-    pub fn evaluate(self) -> Evaluation {
+    /// `listen_port` is the value of `https-listen-port`, if that is set.
+    pub fn evaluate(self, listen_port: Option<&str>) -> Evaluation {
         let mut evaluation = Evaluation::default();
         for GivenFlag { flag, mut values, location, .. } in self.0.into_values() {
             if flag.is_switch && !values.is_empty() {
@@ -152,6 +156,9 @@ impl K3sSettings {
             }
 
             values.retain(|value| !value.is_empty() && Some(value.as_str()) != flag.own_behaviour);
+            if PORT_FLAGS.contains(&flag.name) {
+                values.retain(|port| port != listen_port.unwrap_or(DEFAULT_PORT));
+            }
             if values.is_empty() {
                 continue;
             }

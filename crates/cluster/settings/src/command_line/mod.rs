@@ -3,6 +3,7 @@
 //!
 //! The command line takes precedence over the environment, and that over the files.
 
+mod component_args;
 mod file_flags;
 pub mod from_k3s;
 mod k3s;
@@ -17,11 +18,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use clap::{Arg, Command};
+use field_support::flags::Program;
 use offload::PathExt;
 use small_code::CollectBTree;
 
+use self::component_args::Translation;
 use self::k3s::K3sSettings;
+use self::paths::Resolver;
 use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
+use crate::problems::Problems;
 use crate::supervised;
 
 /// The commands that k3s has too.
@@ -43,6 +48,7 @@ const COMPANIONS: [&str; 11] = [
 const COMPANION_KEYS: [&str; 3] = ["cgroup-root", "cluster-cidr", "data-dir"];
 /// Commands without a configuration file that pass paths to other processes.
 const STANDALONE: [&str; 1] = ["kubelet"];
+const LISTEN_PORT: &str = "https-listen-port";
 
 /// Where a command line was typed.
 #[derive(Clone, Debug)]
@@ -89,6 +95,8 @@ pub struct InvalidSettings {
     pub problems: Vec<String>,
     /// The settings that would have had no effect.
     pub warnings: Vec<String>,
+    /// The command line without the invalid settings, in which the components may find further problems.
+    pub remaining: Vec<OsString>,
 }
 
 /// A command line in three parts, all with absolute paths.
@@ -114,12 +122,20 @@ pub struct CommandLine {
     k3s_words: BTreeSet<usize>,
     /// The flags that take the place of k3s's.
     from_k3s: Vec<OsString>,
+    /// What becomes of the components' arguments. It counts words from `flags_start`.
+    translation: Translation,
     problems: Vec<String>,
 }
 
 impl CommandLine {
     /// Completes `words`, a command line of `program`. What is wrong with the words themselves is left to the parser.
-    pub fn complete(program: Command, words: Vec<OsString>, origin: &Origin) -> Result<Self> {
+    /// `components` are the programs behind flags such as `--kubelet-arg`.
+    pub fn complete(
+        program: Command,
+        components: &[&Program],
+        words: Vec<OsString>,
+        origin: &Origin,
+    ) -> Result<Self> {
         let mut line = Self { typed: words, ..Self::default() };
         let Some((start, mut command)) = find_subcommand(&program, &line.typed) else { return Ok(line) };
         let name = command.get_name().to_owned();
@@ -131,22 +147,30 @@ impl CommandLine {
         command = command.args(program.get_arguments().filter(|flag| flag.is_global_set()).cloned());
         command.build();
         line.flags_start = start;
-        let mut given = line.resolve_typed(&command, &origin.directory);
+        let paths = Resolver { program: &program, base: &origin.directory };
+        let mut given = line.resolve_typed(&command, paths);
         if given.contains_key("help") || STANDALONE.contains(&name.as_str()) {
             return Ok(line);
         }
 
-        line.add_environment(&command, origin, &mut given);
+        line.add_environment(&command, origin, paths, &mut given);
         if is_node {
             let mut k3s = line.take_typed_k3s_flags(&command);
             // A server has applied the files for its agent.
             if origin.variable(supervised::VARIABLE).is_none() {
                 let files = read_files(given.get("config").map(OsString::as_os_str), origin)?;
-                line.add_files(&program, &command, &files, &given, origin, &mut k3s);
+                line.add_files(&command, &files, &given, paths, &mut k3s);
             }
-            line.add_k3s_flags(k3s, &command, &given, origin);
+            line.add_k3s_flags(k3s, &command, &given, paths);
+            line.translation = component_args::translate(&command, components, &line.flags());
+            line.warnings.append(&mut line.translation.warnings);
+            line.problems.append(&mut line.translation.problems);
+
             if !line.problems.is_empty() {
-                return Err(InvalidSettings { problems: line.problems, warnings: line.warnings }.into());
+                let remaining = line.words();
+                return Err(
+                    InvalidSettings { problems: line.problems, warnings: line.warnings, remaining }.into()
+                );
             }
         } else if !given.contains_key("root") {
             line.add_companion_settings(&command, &given, origin)?;
@@ -162,6 +186,14 @@ impl CommandLine {
 
     /// Adds the file and line to an error that names a flag from a file. Some values are only validated together.
     pub fn locate(&self, error: anyhow::Error) -> anyhow::Error {
+        let mut located = Problems::default();
+        for problem in Problems::of(error) {
+            located.check::<()>(Err(self.locate_one(problem)));
+        }
+        located.into_error()
+    }
+
+    fn locate_one(&self, error: anyhow::Error) -> anyhow::Error {
         let message = format!("{error:#}");
         let is_about = |name: &str| {
             message.contains(&format!("--{name}:")) || message.starts_with(&format!("--{name} "))
@@ -180,9 +212,19 @@ impl CommandLine {
 
     /// The whole command line.
     pub fn words(&self) -> Vec<OsString> {
-        let (command, flags) = self.typed.split_at(self.flags_start);
-        let mut words = [command, &self.from_k3s, &self.from_files, &self.from_environment].concat();
-        for (index, word) in (self.flags_start..).zip(flags) {
+        let mut words = [&self.typed[..self.flags_start], &self.translation.added].concat();
+        for (index, word) in self.flags().into_iter().enumerate() {
+            if !self.translation.removed.contains(&index) {
+                words.push(word);
+            }
+        }
+        words
+    }
+
+    /// The words after the subcommand, from all sources.
+    fn flags(&self) -> Vec<OsString> {
+        let mut words = [self.from_k3s.as_slice(), &self.from_files, &self.from_environment].concat();
+        for (index, word) in self.typed.iter().enumerate().skip(self.flags_start) {
             if !self.k3s_words.contains(&index) {
                 words.push(word.clone());
             }
@@ -254,9 +296,14 @@ impl CommandLine {
         settings: K3sSettings,
         command: &Command,
         given: &BTreeMap<String, OsString>,
-        origin: &Origin,
+        paths: Resolver<'_>,
     ) {
-        let evaluation = settings.evaluate();
+        let from_file = self.file_values.get(LISTEN_PORT).and_then(|values| values.last());
+        let port = given
+            .get(LISTEN_PORT)
+            .and_then(|port| port.to_str())
+            .or(from_file.map(|port| port.text.as_str()));
+        let evaluation = settings.evaluate(port);
         self.warnings.extend(evaluation.warnings.iter().map(ToString::to_string));
         self.problems.extend(evaluation.problems.iter().map(ToString::to_string));
 
@@ -269,14 +316,14 @@ impl CommandLine {
             // A list gets the value in addition, so that no other entry turns a protection off.
             let is_set = given.contains_key(&name) || self.file_values.contains_key(&name);
             if !is_set || matches!(flag.get_action(), clap::ArgAction::Append) {
-                let value = paths::absolute(flag, value.as_ref(), &origin.directory);
+                let value = paths.absolute(flag, value.as_ref());
                 self.from_k3s.push(format_argument(&name, Some(&value)));
             }
         }
     }
 
     /// Makes the typed paths absolute, and returns the last value of each typed flag by its long name.
-    fn resolve_typed(&mut self, command: &Command, base: &Path) -> BTreeMap<String, OsString> {
+    fn resolve_typed(&mut self, command: &Command, paths: Resolver<'_>) -> BTreeMap<String, OsString> {
         let mut given = BTreeMap::new();
         let mut words = self.typed.iter_mut().skip(1).take_while(|word| word.as_os_str() != "--");
         while let Some(word) = words.next() {
@@ -284,14 +331,14 @@ impl CommandLine {
             let mut value = OsString::new();
             if let Some(start) = value_start {
                 let (name, inline) = word.as_bytes().split_at(start);
-                value = paths::absolute(flag, OsStr::from_bytes(inline), base);
+                value = paths.absolute(flag, OsStr::from_bytes(inline));
                 *word = [OsStr::from_bytes(name), &value].join(OsStr::new(""));
             } else if flag.get_action().takes_values()
                 && !flag.is_require_equals_set()
                 && let Some(next) = words.next()
             {
                 if !next.as_bytes().starts_with(b"-") || flag.is_allow_hyphen_values_set() {
-                    *next = paths::absolute(flag, next, base);
+                    *next = paths.absolute(flag, next);
                 }
                 value = next.clone();
             }
@@ -304,6 +351,7 @@ impl CommandLine {
         &mut self,
         command: &Command,
         origin: &Origin,
+        paths: Resolver<'_>,
         given: &mut BTreeMap<String, OsString>,
     ) {
         for flag in command.get_arguments() {
@@ -313,7 +361,7 @@ impl CommandLine {
                 continue;
             }
 
-            let value = paths::absolute(flag, value, &origin.directory);
+            let value = paths.absolute(flag, value);
             // The parser reads switches and global flags from the environment itself.
             if flag.get_action().takes_values() && !flag.is_global_set() {
                 self.from_environment.push(format_argument(name, Some(&value)));
@@ -325,13 +373,21 @@ impl CommandLine {
 
     fn add_files(
         &mut self,
-        program: &Command,
         command: &Command,
         files: &[ConfigFile],
         given: &BTreeMap<String, OsString>,
-        origin: &Origin,
+        paths: Resolver<'_>,
         k3s: &mut K3sSettings,
     ) {
+        for file in files {
+            for setting in file.settings.iter().filter(|setting| setting.is_repeated) {
+                let location = file_flags::location(file, setting.line, &setting.key);
+                self.warnings.push(format!(
+                    "{location}: replaces the same key earlier in the file; write one list to keep both"
+                ));
+            }
+        }
+
         // One file may serve all machines of a cluster.
         let merged = file_flags::merge(command, files, &mut self.problems, |key, setting, location| {
             if let Some(flag) = k3s::find(key) {
@@ -344,14 +400,17 @@ impl CommandLine {
                     _ if key.starts_with("etcd-s3-") => k3s.add_from_file(flag, setting, location),
                     _ => {}
                 }
-                return true;
+                return;
             }
 
-            let Some(role) = other_role_with_key(program, command, key) else { return false };
+            // As in k3s, an unknown key is skipped. The other commands take only a few keys of the file.
             if ROLES.contains(&command.get_name()) {
-                self.warnings.push(format!("{location}: skipped, since only `skiff {role}` has this flag"));
+                let reason = match other_role_with_key(paths.program, command, key) {
+                    Some(role) => format!("skipped, since only `skiff {role}` has this flag"),
+                    None => file_flags::unknown_setting_message(command, key),
+                };
+                self.warnings.push(format!("{location}: {reason}"));
             }
-            true
         });
 
         let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find_flag(command, name)).collect();
@@ -363,7 +422,7 @@ impl CommandLine {
 
             self.file_values.insert(name.clone(), values.clone());
             for value in file_flags::argument_values(flag, values) {
-                let value = value.map(|value| paths::absolute(flag, value.as_ref(), &origin.directory));
+                let value = value.map(|value| paths.absolute(flag, value.as_ref()));
                 self.from_files.push(format_argument(name, value.as_deref()));
             }
         }

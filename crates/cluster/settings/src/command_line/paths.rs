@@ -3,34 +3,59 @@
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-use clap::Arg;
 use clap::builder::ValueParser;
+use clap::{Arg, Command, ValueHint};
 
-/// The endings of component flags that name a file or directory, as in `--kubelet-arg config=FILE`.
-const PATH_KEYS: [&str; 5] = ["config", "-conf", "-dir", "-file", "-path"];
+use super::component_args::{component_of, split_argument};
+use super::file_flags::find_flag;
 
-/// The value with its path, if it has one, resolved against `base`.
-pub(super) fn absolute(flag: &Arg, value: &OsStr, base: &Path) -> OsString {
-    if flag.get_long().is_some_and(|name| name.ends_with("-arg")) {
-        return match value.to_str().and_then(|value| value.split_once('=')) {
-            Some((key, path)) if PATH_KEYS.iter().any(|ending| key.ends_with(ending)) => {
-                [key.into(), resolve(path.as_ref(), base)].join(OsStr::new("="))
-            }
-            _ => value.to_owned(),
-        };
-    }
+/// The endings of etcd's flags that name a file or directory. Those of the other components are known by their types.
+const ETCD_PATH_ENDINGS: [&str; 3] = ["-dir", "-file", "-path"];
 
-    if flag.get_value_parser().type_id() != ValueParser::path_buf().type_id() {
-        return value.to_owned();
-    }
+/// Resolves the paths in the flags of `program` against `base`.
+#[derive(Clone, Copy)]
+pub(super) struct Resolver<'a> {
+    pub program: &'a Command,
+    pub base: &'a Path,
+}
 
-    match flag.get_value_delimiter().zip(value.to_str()) {
-        Some((delimiter, list)) => {
-            let paths: Vec<OsString> =
-                list.split(delimiter).map(|path| resolve(path.as_ref(), base)).collect();
-            paths.join(OsStr::new(&delimiter.to_string()))
+impl Resolver<'_> {
+    /// The value with its path, if it has one, resolved.
+    pub fn absolute(self, flag: &Arg, value: &OsStr) -> OsString {
+        if let Some(component) = flag.get_long().and_then(component_of) {
+            let resolved = value.to_str().and_then(|argument| self.component_argument(component, argument));
+            return resolved.unwrap_or_else(|| value.to_owned());
         }
-        None => resolve(value, base),
+
+        let is_path = flag.get_value_parser().type_id() == ValueParser::path_buf().type_id()
+            || flag.get_value_hint() == ValueHint::FilePath;
+        if !is_path {
+            return value.to_owned();
+        }
+
+        match flag.get_value_delimiter().zip(value.to_str()) {
+            Some((delimiter, list)) => {
+                let paths: Vec<OsString> =
+                    list.split(delimiter).map(|path| resolve(path.as_ref(), self.base)).collect();
+                paths.join(OsStr::new(&delimiter.to_string()))
+            }
+            None => resolve(value, self.base),
+        }
+    }
+
+    /// Resolves `NAME=VALUE` as the component's own command would. `None` if that has no such flag.
+    fn component_argument(self, component: &str, argument: &str) -> Option<OsString> {
+        let (name, value) = split_argument(argument)?;
+        let resolved = if component == "etcd" && ETCD_PATH_ENDINGS.iter().any(|ending| name.ends_with(ending))
+        {
+            resolve(value.as_ref(), self.base)
+        } else {
+            self.absolute(find_flag(self.program.find_subcommand(component)?, &name)?, value.as_ref())
+        };
+
+        let mut word = OsString::from(argument.strip_suffix(value)?);
+        word.push(resolved);
+        Some(word)
     }
 }
 

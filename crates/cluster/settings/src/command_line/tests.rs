@@ -26,7 +26,21 @@ enum Role {
         #[arg(long)]
         data_dir: Option<PathBuf>,
     },
+    Kubelet {
+        #[arg(long)]
+        config: Option<PathBuf>,
+        #[arg(long)]
+        kubeconfig: Option<PathBuf>,
+        #[arg(long)]
+        runtime_config: Option<String>,
+    },
 }
+
+static KUBELET: field_support::flags::Program = field_support::flags::Program {
+    name: "kubelet",
+    table: "translated labels | label\ntranslated network | backend",
+    log_targets: &[],
+};
 
 #[derive(Args, Debug)]
 struct Node {
@@ -65,7 +79,7 @@ fn complete(files: &[(&str, &str)], line: &str) -> Result<(String, Vec<String>),
         ["skiff"].into_iter().chain(line.split(' ').skip(environment.len())).map(OsString::from).collect();
     let origin = Origin { environment, directory: "/home".into(), root: root.path().to_owned() };
     let short = |text: &str| text.replace(&format!("{}/", directory.display()), "");
-    let line = CommandLine::complete(Program::command(), words, &origin)
+    let line = CommandLine::complete(Program::command(), &[&KUBELET], words, &origin)
         .map_err(|error| short(&format!("{error:#}")))?;
     Program::try_parse_from(line.words()).expect("a valid command line");
     let words = line.words()[1..].join(OsStr::new(" ")).into_string().expect("text");
@@ -118,6 +132,49 @@ fn paths_become_absolute() {
 }
 
 #[test]
+fn only_the_type_of_a_components_flag_makes_it_a_path() {
+    assert_eq!(
+        words(&[], "agent --kubelet-arg=runtime-config=api/all=true --kubelet-arg=--kubeconfig=k"),
+        "agent --kubelet-arg=runtime-config=api/all=true --kubelet-arg=--kubeconfig=/home/k"
+    );
+}
+
+#[test]
+fn a_components_argument_sets_the_flag_that_takes_its_place() {
+    let files = [("config.yaml", "label: [a, b]\nkubelet-arg: [max-pods=9, --labels=c, network=none]")];
+    let (line, warnings) = complete(&files, "agent --backend none").expect("valid");
+    assert_eq!(line, "agent --backend=none --label=c --kubelet-arg=max-pods=9");
+    assert_eq!(warnings, ["--kubelet-arg: labels overrides --label"]);
+
+    assert_eq!(
+        words(&[], "agent --kubelet-arg labels=a --quiet --kubelet-arg labels=b"),
+        "agent --label=b --quiet"
+    );
+    let error = complete(&[], "agent --kubelet-arg=network=x").expect_err("no such backend");
+    assert_eq!(error, "--kubelet-arg: network: must be one of vxlan, none");
+}
+
+#[test]
+fn unknown_and_repeated_keys_are_warned_about_as_k3s_takes_them() {
+    for (text, flags, expected) in [
+        (
+            "quiet: true\nlabels:\n- a",
+            " --quiet",
+            "line 2: labels: unknown setting, skipped; did you mean label?",
+        ),
+        ("data_dir: /d", "", "line 1: data_dir: unknown setting, skipped; did you mean data-dir?"),
+        ("with_node_id: true", "", "did you mean with-node-id?"),
+        ("config: /other", "", "line 1: config: unknown setting"),
+        ("port: 1\nport: 2\nadvertise-port: 6443", " --port=2", "line 2: port: replaces the same key"),
+        ("label:\n- a\nlabel:\n- b", " --label=b", "line 3: label: replaces the same key"),
+    ] {
+        let (line, warnings) = complete(&[("config.yaml", text)], "server").expect(text);
+        assert_eq!(line, format!("server{flags}"));
+        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{text}: {warnings:?}");
+    }
+}
+
+#[test]
 fn an_agent_skips_the_settings_of_a_server() {
     let warning = "config.yaml: line 1: port: skipped, since only `skiff server` has this flag";
     assert_eq!(
@@ -132,7 +189,7 @@ fn a_later_error_is_traced_to_its_line() {
     std::fs::write(root.path().join("c.yaml"), "kubelet-arg:\n- max-pods=1\n- foo=2\n").expect("written");
     let origin = Origin { environment: BTreeMap::new(), directory: root.path().to_owned(), root: "/".into() };
     let words = ["skiff", "agent", "-c", "c.yaml"].map(OsString::from).to_vec();
-    let line = CommandLine::complete(Program::command(), words, &origin).expect("valid");
+    let line = CommandLine::complete(Program::command(), &[&KUBELET], words, &origin).expect("valid");
     let locate = |message: &'static str| format!("{:#}", line.locate(anyhow::anyhow!(message)));
     assert!(locate("--kubelet-arg: no flag foo").contains("c.yaml: line 3: kubelet-arg: --kubelet-arg"));
     assert_eq!(locate("--label: invalid"), "--label: invalid");
@@ -141,15 +198,12 @@ fn a_later_error_is_traced_to_its_line() {
 #[test]
 fn errors_name_the_file_the_line_and_the_key() {
     for (text, expected) in [
-        ("quiet: true\nlabels:\n- a", "config.yaml: line 2: labels: unknown setting; did you mean label?"),
-        ("data_dir: /d", "line 1: data_dir: unknown setting; did you mean data-dir?"),
-        ("config: /other", "line 1: config: unknown setting"),
         ("\n\nport: many", "config.yaml: line 3: port: invalid digit"),
         ("port: [1, 2]", "line 1: port: takes a single value"),
         ("quiet: maybe", "line 1: quiet: must be true or false"),
         ("backend: x", "line 1: backend: must be one of vxlan, none"),
         ("label:\n- a\n- b: c", "config.yaml: yaml: line 3: label: expected a value or a list"),
-        ("port: 1\nport: 2", "config.yaml: yaml: line 2"),
+        ("port: 1\nport: 2\n---\nport: 3", "config.yaml: yaml: line 2"),
         ("- port", "expected lines of the form"),
     ] {
         let error = complete(&[("config.yaml", text)], "server").expect_err(text);
@@ -197,9 +251,7 @@ fn all_problems_are_reported_at_once_and_quote_no_token() {
     for expected in [
         "line 1: agent-token: not supported: agents join with bootstrap tokens",
         "line 2: port: invalid digit",
-        "line 3: labels: unknown setting",
         "line 4: selinux: must be true or false",
-        "line 5: with_node_id: unknown setting; did you mean with-node-id?",
         "--rootless: not supported",
         "--vpn-auth: not supported",
         "--agent-token: needs a value",

@@ -142,8 +142,16 @@ impl KubeSchedulerConfiguration {
 
     /// The settings of the scheduler inside `skiff server`, which sets the connection and leader election itself.
     pub fn settings_inside(&self) -> Result<Settings> {
-        if self.client_connection.kubeconfig.is_some() || self.leader_election != Election::default() {
-            bail!("clientConnection and leaderElection are only supported by a standalone scheduler");
+        // k3s's scheduler cannot start from a file without `clientConnection`.
+        if self.client_connection.kubeconfig.is_some() {
+            tracing::warn!(
+                "kube-scheduler: clientConnection has no effect: the server connects its components in memory"
+            );
+        }
+        if self.leader_election != Election::default() {
+            tracing::warn!(
+                "kube-scheduler: leaderElection has no effect: servers that share a store elect a leader, as the leader-elect flags of --kube-scheduler-arg say"
+            );
         }
         self.settings()
     }

@@ -1,6 +1,7 @@
 //! The flags of `skiff kube-proxy` and of `--kube-proxy-arg`, and how a configuration file overrides them.
 
 use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ pub struct KubeProxyFlags {
     pub service_cluster_ip_range: Option<String>,
     /// IP addresses of the cluster DNS, one per family, which each node serves locally
     #[arg(long, value_delimiter = ',', requires = "service_cluster_ip_range")]
-    pub cluster_dns: Vec<std::net::IpAddr>,
+    pub cluster_dns: Vec<IpAddr>,
     /// OOM score adjustment of the process, from -1000 to 1000
     #[arg(long)]
     oom_score_adj: Option<i32>,
@@ -84,7 +85,7 @@ pub struct KubeProxyArgs {
 }
 
 impl KubeProxyArgs {
-    /// The settings of the agent's kube-proxy. Fields that the agent sets itself are refused.
+    /// The settings of the agent's kube-proxy. Fields that the agent sets itself are warned about.
     pub fn settings(&self) -> Result<ProxySettings> {
         self.parse_settings().context("--kube-proxy-arg")
     }
@@ -107,15 +108,24 @@ impl KubeProxyArgs {
             ("oomScoreAdj", file.oom_score_adj.is_some(), "--kubelet-arg oom-score-adj=SCORE"),
         ] {
             if is_set {
-                bail!("{field}: only supported by a standalone kube-proxy: use {remedy}");
+                tracing::warn!("--kube-proxy-arg: {field} has no effect: the agent uses {remedy}");
             }
         }
 
         let mut settings = flags.settings(&file)?;
         // As in k3s. A file keeps the meaning that it has upstream, where nftables mode leaves loopback out.
         if flags.iptables_localhost_nodeports.is_none() && flags.config.is_none() {
+            let addresses = &settings.node_port_addresses;
+            let has_loopback = addresses.iter().any(
+                |entry| matches!(entry, NodePortAddress::Cidr(network) if network.contains(&IpAddr::from(Ipv4Addr::LOCALHOST))),
+            );
+            if has_loopback && settings.mode != ProxyMode::Nftables {
+                tracing::warn!(
+                    "--kube-proxy-arg: nodeport-addresses: only proxy-mode=nftables serves node ports on localhost"
+                );
+            }
             settings.serves_localhost =
-                settings.mode == ProxyMode::Nftables && settings.node_port_addresses.is_empty();
+                settings.mode == ProxyMode::Nftables && (addresses.is_empty() || has_loopback);
         }
         Ok(settings)
     }
@@ -146,7 +156,7 @@ struct SharedFlags {
     #[arg(long, value_delimiter = ',', value_parser = |text: &str| NodePortAddress::try_from(text.to_owned()))]
     nodeport_addresses: Option<Vec<NodePortAddress>>,
     /// Serve node ports and servicelb's ports on 127.0.0.1, in nftables mode only; the default of `skiff server` and
-    /// `skiff agent`, unless --nodeport-addresses or --config is set
+    /// `skiff agent`, unless --nodeport-addresses leaves it out or --config is set
     #[arg(long)]
     iptables_localhost_nodeports: Option<bool>,
     /// IPVS scheduler (rr, lc, sh, ...); defaults to rr

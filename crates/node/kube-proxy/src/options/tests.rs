@@ -71,8 +71,8 @@ fn the_file_overrides_flags_except_the_hostname() {
     );
     assert_eq!(settings.conntrack.tcp_established, Duration::from_hours(24));
     let args = KubeProxyArgs { kube_proxy_arg: vec![format!("config={path}")] };
-    let error = format!("{:#}", args.settings().expect_err("the agent's own fields"));
-    assert!(error.ends_with("use --node-name"), "{error}");
+    let in_agent = args.settings().expect("the agent's own fields are only warned about");
+    assert_eq!((in_agent.mode, in_agent.oom_score_adj), (ProxyMode::Ipvs, None));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn an_agent_takes_the_same_flags() {
     assert_eq!((settings.mode, settings.metrics), (ProxyMode::Ipvs, Listen::Disabled));
     assert!(settings.ipvs.strict_arp && settings.masquerade_all);
     for (args, expected) in [
-        ("cluster-cidr=10.0.0.0/8", "use --cluster-cidr"),
+        ("kubeconfig=/k", "use --server and --token"),
         ("proxy-mode=userspace", "unknown proxy mode"),
         ("nodeport-addresses=primary,10.0.0.0/8", "cannot be combined"),
         ("detect-local-mode=NodeCIDR", "--detect-local-mode is not supported"),
@@ -103,6 +103,7 @@ fn an_agent_serves_localhost_unless_its_flags_say_otherwise() {
         ("", Some(true)),
         ("iptables-localhost-nodeports=false", Some(false)),
         ("nodeport-addresses=192.0.2.0/24", Some(false)),
+        ("nodeport-addresses=127.0.0.0/8", Some(true)),
         ("nodeport-addresses=primary iptables-localhost-nodeports", Some(true)),
         ("proxy-mode=iptables", Some(false)),
         ("proxy-mode=ipvs iptables-localhost-nodeports=true", None),

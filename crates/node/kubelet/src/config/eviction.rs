@@ -183,6 +183,8 @@ pub struct EvictionFields {
     pub merge_defaults: bool,
     /// `enforceNodeAllocatable` lacks `pods`, so pods are not evicted for using more than is allocatable.
     pub allocatable_unenforced: bool,
+    /// The kubelet is that of `skiff agent`, whose default thresholds for disk space are k3s's.
+    pub is_in_agent: bool,
 }
 
 /// An invalid configuration field.
@@ -214,6 +216,11 @@ const DEFAULT_HARD_THRESHOLDS: [(Signal, &str); 5] = [
     (Signal::ImageFsInodesFree, "5%"),
 ];
 
+/// With upstream's thresholds, a disk of 2 TB runs no pods while it has 300 GB free. k3s also sets a minimum reclaim of 10%,
+/// which is left out: it keeps a node tainted until the disk is back at 85%.
+const AGENT_HARD_THRESHOLDS: [(Signal, &str); 2] =
+    [(Signal::NodeFsAvailable, "5%"), (Signal::ImageFsAvailable, "5%")];
+
 impl Default for EvictionSettings {
     fn default() -> Self {
         Self::new(&EvictionFields::default()).expect("the default thresholds are valid")
@@ -226,7 +233,8 @@ impl EvictionSettings {
         let mut reclaim = parse_amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
         let mut hard = parse_amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
         if configured.hard.is_none() || configured.merge_defaults {
-            for (signal, amount) in DEFAULT_HARD_THRESHOLDS {
+            let preferred: &[_] = if configured.is_in_agent { &AGENT_HARD_THRESHOLDS } else { &[] };
+            for &(signal, amount) in preferred.iter().chain(&DEFAULT_HARD_THRESHOLDS) {
                 let amount = Amount::parse(amount).expect("a constant");
                 hard.entry(signal).or_insert(amount);
             }

@@ -79,7 +79,7 @@ fn invalid_registries_are_refused_with_line_and_field() {
         ("mirrors:\n  ../a: {}", "line 2: mirrors: invalid registry \"../a\""),
         ("mirrors:\n  a:\n    endpoint: ['ftp://b']", "line 3: endpoint: invalid URL"),
         ("mirrors:\n  a:\n    endpoint: ['https://u:hunter2@b']", "must not contain credentials"),
-        ("configs:\n  https://a: {}", "without a scheme or path"),
+        ("configs:\n  a/b: {}", "without a scheme or path"),
         ("configs:\n  a:\n    auth: u:hunter2", "line 3: auth: invalid type, expected a map"),
         ("configs:\n  a:\n    auth: {password: hunter2}", "line 3: auth: username and password must"),
         ("configs:\n  a:\n    auth: {auth: hunter2}", "in base64"),
@@ -154,4 +154,20 @@ fn rewritten_names_are_below_an_alias_that_leads_only_to_the_mirrors() {
         assert_eq!(rules.repository_on_mirror(repository), expected, "{repository}");
     }
     assert_eq!(hosts(file, false, &hub), "server = \"http://m:5000\"; [host]");
+}
+
+#[test]
+fn keys_that_match_no_host_are_skipped_with_a_warning() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("registries.yaml");
+    let text = "mirrors: {'*.example': {endpoint: [m]}}\n\
+                configs: {'*.gcr.io': {auth: {username: u, password: p}}, 'https://a': {tls: {insecure_skip_verify: true}}}";
+    std::fs::write(&path, text).expect("written");
+
+    let additions = ContainerdAdditions::read(Some(&path), false, directory.path()).expect("valid");
+    assert!(additions.is_empty());
+    assert_eq!(additions.warnings.len(), 3);
+    assert!(additions.warnings[1].contains("configs.\"*.gcr.io\" has no effect"), "{:?}", additions.warnings);
+    ContainerdAdditions::read(Some(&path), true, directory.path())
+        .expect_err("pulls would bypass the mirror");
 }

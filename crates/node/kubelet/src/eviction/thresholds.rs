@@ -117,6 +117,7 @@ mod tests {
             soft,
             minimum_reclaim: list(reclaim),
             merge_defaults: false,
+            is_in_agent: false,
         };
         EvictionSettings {
             transition: Duration::from_secs(60),

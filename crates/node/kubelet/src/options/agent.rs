@@ -1,6 +1,8 @@
 //! `--kubelet-arg`: flags and configuration files for the kubelet inside `skiff agent`.
 
-use anyhow::{Context as _, Result, anyhow};
+use std::net::IpAddr;
+
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 
 use super::config_file::KubeletConfiguration;
@@ -15,6 +17,18 @@ pub struct KubeletArgs {
     pub kubelet_arg: Vec<String>,
 }
 
+/// The flags that an agent's kubelet takes.
+#[derive(Args)]
+struct AgentKubeletFlags {
+    #[command(flatten)]
+    shared: SharedFlags,
+    #[arg(long)]
+    address: Option<IpAddr>,
+    /// Only what pods are told, such as the address of NodeLocal DNSCache. The agent still serves its own `--cluster-dns`.
+    #[arg(long, value_delimiter = ',')]
+    cluster_dns: Option<Vec<IpAddr>>,
+}
+
 impl KubeletArgs {
     /// Applies the arguments over the agent's own settings.
     pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
@@ -23,15 +37,19 @@ impl KubeletArgs {
 
     fn parse_and_apply(&self, config: &mut crate::Config) -> Result<()> {
         let (flags, warnings) =
-            PROGRAM.parse_args::<SharedFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
+            PROGRAM.parse_args::<AgentKubeletFlags>(&self.kubelet_arg).map_err(anyhow::Error::msg)?;
         for warning in &warnings {
             tracing::warn!("--kubelet-arg: {warning}");
         }
         api_client::options::extend_log_filter(&PROGRAM.log_directives(&self.kubelet_arg));
 
-        let file = flags.configuration()?;
+        let mut file = flags.shared.configuration()?;
+        file.is_in_agent = true;
+        file.address = flags.address.or(file.address);
+        file.cluster_dns = flags.cluster_dns.or(file.cluster_dns);
+
         file.apply_to_agent(config)?;
-        flags.apply(&file, config)
+        flags.shared.apply(&file, config)
     }
 }
 
@@ -44,19 +62,17 @@ impl KubeletConfiguration {
         const CERTIFICATES: &str = "the agent obtains its certificates from the server, and renews them";
 
         let endpoint = self.container_runtime_endpoint.as_deref().map(parse_socket).transpose()?;
+        let address = self.address.filter(|address| !address.is_unspecified());
         // Each field, whether it conflicts, and the remedy.
         let owned = [
-            ("address", self.address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
+            ("address", address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
             ("port", differs(&self.port, &10250), "the agent's kubelet listens on port 10250"),
-            ("clusterDNS", differs(&self.cluster_dns, &config.cluster_dns), "use --cluster-dns"),
             ("clusterDomain", differs(&self.cluster_domain, &config.cluster_domain), "use --cluster-domain"),
             (
                 "containerRuntimeEndpoint",
                 endpoint.is_some() && endpoint != config.runtime_endpoint,
                 "use --container-runtime-endpoint",
             ),
-            ("podCIDR", self.pod_cidr.is_some(), "use --cluster-cidr"),
-            ("providerID", self.provider_id.is_some(), "use --provider-id"),
             ("cgroupRoot", differs(&self.cgroup_root, &config.cgroup_root), "use --cgroup-root"),
             ("tlsCertFile", self.tls_cert_file.is_some(), CERTIFICATES),
             ("tlsPrivateKeyFile", self.tls_private_key_file.is_some(), CERTIFICATES),
@@ -67,12 +83,26 @@ impl KubeletConfiguration {
                 CERTIFICATES,
             ),
         ];
-        if let Some((field, _, remedy)) = owned.into_iter().find(|(_, conflicts, _)| *conflicts) {
-            return Err(anyhow!(remedy).context(format!("{field}: only supported by a standalone kubelet")));
+        let mut conflicts = Vec::new();
+        for (field, _, remedy) in owned.into_iter().filter(|(_, conflicts, _)| *conflicts) {
+            conflicts.push(format!("{field}: only supported by a standalone kubelet: {remedy}"));
+        }
+        ensure!(conflicts.is_empty(), "{}", conflicts.join("\n"));
+
+        if self.pod_cidr.is_some() {
+            tracing::warn!(
+                "--kubelet-arg: podCIDR has no effect: the node gets its range from --cluster-cidr"
+            );
+        }
+        if address != self.address {
+            tracing::warn!(
+                "--kubelet-arg: address has no effect: the kubelet listens on the node's address and on loopback"
+            );
         }
 
         // Upstream listens on all addresses, unless it is given one.
-        config.local_listeners.server = self.address.is_none();
+        config.local_listeners.server = address.is_none();
+        config.provider_id = self.provider_id.clone();
         self.apply(config)
     }
 }
@@ -98,7 +128,10 @@ mod tests {
         assert_eq!((config.parallel_pulls, usual.parallel_pulls), (1, usize::MAX));
         assert!(!config.shutdown.is_empty() && config.pressure != usual.pressure);
         let error = report("clusterDomain: x.y").expect_err("the server's to say");
-        assert_eq!(error.to_string(), "clusterDomain: only supported by a standalone kubelet");
+        assert_eq!(
+            error.to_string(),
+            "clusterDomain: only supported by a standalone kubelet: use --cluster-domain"
+        );
     }
 
     #[test]

@@ -73,6 +73,9 @@ pub struct KubeletConfiguration {
     /// `evictionHard` comes from drop-ins only. Upstream applies its defaults before those, so they add to them.
     #[serde(skip)]
     pub(super) extends_default_thresholds: bool,
+    /// It configures the kubelet of `skiff agent`, which has defaults of its own.
+    #[serde(skip)]
+    pub(super) is_in_agent: bool,
     pub(super) eviction_pressure_transition_period: Option<String>,
     pub(super) eviction_max_pod_grace_period: Option<u32>,
     #[serde(rename = "imageGCHighThresholdPercent")]
@@ -340,7 +343,7 @@ mod tests {
         for (text, message) in [
             ("memoryManagerPolicy: Static", "memoryManagerPolicy"),
             ("runOnce: true", "runOnce: not supported"),
-            ("featureGates: {MemoryQoS: true}", "featureGates.MemoryQoS"),
+            ("featureGates: {CSIVolumeHealth: true}", "featureGates.CSIVolumeHealth"),
             ("podLogsDir: logs", "podLogsDir: must be an absolute path"),
             ("containerLogMaxFiles: 1", "containerLogMaxFiles"),
             ("containerLogMaxSize: big", "containerLogMaxSize"),

@@ -88,6 +88,7 @@ impl EvictionFlags {
                 .enforce_node_allocatable
                 .as_ref()
                 .is_some_and(|levels| levels.iter().all(|level| level.trim() != "pods")),
+            is_in_agent: file.is_in_agent,
         })?;
 
         for signal in settings.thresholds.iter().map(|threshold| threshold.signal.name()) {

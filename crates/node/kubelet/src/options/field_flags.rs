@@ -95,6 +95,7 @@ field_flags! {
     /// CPUs such as 0-1,4, which replace the CPU reservations and never become exclusive
     reserved_cpus: String => "reservedSystemCPUs",
     /// Resolver configuration that pods inherit; empty for none
+    #[arg(value_hint = clap::ValueHint::FilePath)]
     resolv_conf: String => "resolvConf",
     /// Renew the client certificate; defaults to true with --bootstrap-kubeconfig
     rotate_certificates: bool => "rotateCertificates",

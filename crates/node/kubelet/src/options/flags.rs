@@ -98,7 +98,8 @@ impl CloudNodeFlags {
     /// Applies the flags.
     pub fn apply(&self, config: &mut crate::Config) {
         config.external_cloud = self.cloud_provider.as_deref() == Some("external");
-        config.provider_id = self.provider_id.clone().filter(|id| !id.is_empty());
+        config.provider_id =
+            self.provider_id.clone().filter(|id| !id.is_empty()).or(config.provider_id.take());
     }
 }
 

@@ -7,7 +7,7 @@ use api_client::rate_limit::Rate;
 
 use super::KubeletArgs;
 use crate::Config;
-use crate::config::eviction::Signal;
+use crate::config::eviction::{EvictionFields, EvictionSettings, Signal};
 use crate::config::{Reserved, SwapBehavior, Timing};
 
 const HEAD: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";
@@ -31,6 +31,9 @@ fn nothing_changes_without_settings() {
     let config = configure(&[], "").expect("valid");
     let mut default = Config { pod_logs_dir: config.pod_logs_dir.clone(), ..Config::new("n", "/d") };
     default.local_listeners.healthz = Some(([127, 0, 0, 1], 10248).into());
+    default.pressure =
+        EvictionSettings::new(&EvictionFields { is_in_agent: true, ..EvictionFields::default() })
+            .expect("valid");
     assert_eq!(config.to_configz(), default.to_configz());
 }
 
@@ -206,4 +209,24 @@ fn the_cfs_period_log_queries_tracing_and_topology_are_applied_or_refused() {
     // The zero values of a file that a Go program has written.
     configure(&[("k", "tracing: {}\ntopologyManagerPolicy: ''\ncpuCFSQuotaPeriod: 0s")], "config=DIR/k")
         .expect("valid");
+}
+
+#[test]
+fn an_agent_evicts_at_the_disk_usage_of_k3s() {
+    let free_percent = |args| {
+        let pressure = configure(&[], args).expect("valid").pressure;
+        [Signal::NodeFsAvailable, Signal::ImageFsAvailable]
+            .map(|signal| pressure.hard_threshold_reservation(signal, 100))
+    };
+    assert_eq!(free_percent(""), [5, 5]);
+    assert_eq!(free_percent("eviction-hard=imagefs.available<20"), [0, 20]);
+}
+
+#[test]
+fn an_agent_takes_the_name_servers_of_pods_and_the_provider_id() {
+    let file = [("k.yaml", "address: 0.0.0.0\nproviderID: a://b\nclusterDNS: [192.0.2.1]")];
+    let config =
+        configure(&file, "config=DIR/k.yaml cluster-dns=169.254.20.10 root-dir=/mnt").expect("valid");
+    assert_eq!(config.cluster_dns, [std::net::IpAddr::from([169, 254, 20, 10])]);
+    assert_eq!((config.provider_id.as_deref(), config.local_listeners.server), (Some("a://b"), true));
 }

@@ -24,12 +24,67 @@ const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
 
 /// The whole file.
 #[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(from = "File")]
 pub struct Registries {
     /// By the registry in image names.
     pub mirrors: BTreeMap<Host, Mirror>,
     /// By the host that is contacted.
     pub configs: BTreeMap<Host, HostConfig>,
+    /// About the entries that have no effect.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct File {
+    mirrors: BTreeMap<Key, Mirror>,
+    configs: BTreeMap<Key, HostConfig>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(try_from = "String")]
+enum Key {
+    Host(Host),
+    /// A pattern or a URL. k3s accepts it, and compares it with hosts as it is, so it never matches.
+    Unmatched(String),
+}
+
+impl TryFrom<String> for Key {
+    type Error = anyhow::Error;
+
+    fn try_from(text: String) -> Result<Self> {
+        let is_pattern = text != WILDCARD && text.contains('*');
+        if (is_pattern || text.contains("://")) && !text.contains('@') {
+            return Ok(Key::Unmatched(text));
+        }
+        Host::try_from(text).map(Key::Host)
+    }
+}
+
+impl From<File> for Registries {
+    fn from(file: File) -> Self {
+        let mut warnings = Vec::new();
+        let mirrors = entries_of_hosts("mirrors", file.mirrors, &mut warnings);
+        let configs = entries_of_hosts("configs", file.configs, &mut warnings);
+        Self { mirrors, configs, warnings }
+    }
+}
+
+fn entries_of_hosts<T>(
+    section: &str,
+    entries: BTreeMap<Key, T>,
+    warnings: &mut Vec<String>,
+) -> BTreeMap<Host, T> {
+    let mut hosts = BTreeMap::new();
+    for (key, entry) in entries {
+        match key {
+            Key::Host(host) => drop(hosts.insert(host, entry)),
+            Key::Unmatched(text) => warnings.push(format!(
+                "{section}.{text:?} has no effect: a key must be HOST, HOST:PORT or \"*\", without a scheme or pattern"
+            )),
+        }
+    }
+    hosts
 }
 
 /// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.

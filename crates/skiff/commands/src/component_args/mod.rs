@@ -23,6 +23,7 @@ use clap::Args;
 use cloud::options::CloudSettings;
 use controllers::options::ControllerSettings;
 use scheduler::options::SchedulerSettings;
+use settings::problems::Problems;
 
 /// The issuer of service account tokens, unless `service-account-issuer` names another.
 const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
@@ -52,8 +53,23 @@ pub struct ComponentSettings {
     pub scheduler: (scheduler::Settings, Embedded),
     /// The cloud controllers.
     pub cloud: (cloud::Selection, Embedded),
-    controllers: (controllers::Config, Embedded),
-    service_account_credentials: bool,
+    controllers: Controllers,
+}
+
+struct Controllers {
+    config: controllers::Config,
+    embedded: Embedded,
+    has_service_account_credentials: bool,
+}
+
+/// What `--kube-controller-manager-arg` takes.
+#[derive(Args)]
+struct ControllerFlags {
+    #[command(flatten)]
+    settings: ControllerSettings,
+    /// Unlike in the standalone program, it is on by default.
+    #[arg(long)]
+    allocate_node_cidrs: Option<bool>,
 }
 
 /// The settings of authentication, flow control and admission.
@@ -77,18 +93,19 @@ impl ComponentArgs {
             tracing::warn!("--kube-cloud-controller-manager-arg has no effect without --load-balancer-pool");
         }
 
-        let (flags, embedded) = self.controllers(leader_elect).context("--kube-controller-manager-arg")?;
-        let node_ranges = Some(flags.node_ranges(cluster_cidrs)?);
-        let controllers =
-            controllers::Config { node_ranges, ..flags.config().context("--kube-controller-manager-arg")? };
+        let mut problems = Problems::default();
+        let gate = problems.check(self.apiserver(config).context("--kube-apiserver-arg"));
+        let controllers = problems
+            .check(self.controllers(leader_elect, cluster_cidrs).context("--kube-controller-manager-arg"));
+        let scheduler = problems.check(self.scheduler(leader_elect).context("--kube-scheduler-arg"));
+        let cloud = problems.check(self.cloud(leader_elect).context("--kube-cloud-controller-manager-arg"));
 
-        Ok(ComponentSettings {
-            gate: self.apiserver(config).context("--kube-apiserver-arg")?,
-            scheduler: self.scheduler(leader_elect).context("--kube-scheduler-arg")?,
-            cloud: self.cloud(leader_elect).context("--kube-cloud-controller-manager-arg")?,
-            controllers: (controllers, embedded),
-            service_account_credentials: flags.use_service_account_credentials,
-        })
+        match (gate, controllers, scheduler, cloud) {
+            (Some(gate), Some(controllers), Some(scheduler), Some(cloud)) => {
+                Ok(ComponentSettings { gate, scheduler, cloud, controllers })
+            }
+            _ => Err(problems.into_error()),
+        }
     }
 
     fn apiserver(&self, config: &mut apiserver::Config) -> Result<GateSettings> {
@@ -117,9 +134,21 @@ impl ComponentArgs {
         })
     }
 
-    fn controllers(&self, leader_elect: bool) -> Result<(ControllerSettings, Embedded)> {
+    fn controllers(&self, leader_elect: bool, cluster_cidrs: &[Range]) -> Result<Controllers> {
         use controllers::options::{PORT, PROGRAM};
-        Embedded::parse(&PROGRAM, &self.kube_controller_manager_arg, PORT, leader_elect)
+        let (ControllerFlags { settings, allocate_node_cidrs }, embedded) =
+            Embedded::parse(&PROGRAM, &self.kube_controller_manager_arg, PORT, leader_elect)?;
+
+        let node_ranges = if allocate_node_cidrs == Some(false) {
+            None
+        } else {
+            Some(settings.node_ranges(cluster_cidrs)?)
+        };
+        Ok(Controllers {
+            config: controllers::Config { node_ranges, ..settings.config()? },
+            embedded,
+            has_service_account_credentials: settings.use_service_account_credentials,
+        })
     }
 
     fn scheduler(&self, leader_elect: bool) -> Result<(scheduler::Settings, Embedded)> {
@@ -162,15 +191,15 @@ fn warn_about_nodes(methods: &Methods) {
 impl ComponentSettings {
     /// The controllers' configuration, without the server's certificates and addresses.
     pub fn controllers(&self, server: &Arc<ApiServer>) -> (controllers::Config, Embedded) {
-        let (config, embedded) = self.controllers.clone();
+        let Controllers { config, embedded, has_service_account_credentials } = &self.controllers;
         let server = server.clone();
         let write_gate = embedded.write_gate();
         let accounts = ServiceAccountClients::in_process(move |name| {
             write_gate.guard(server.client(gate::controller(name)))
         });
 
-        let accounts = if self.service_account_credentials { Some(accounts) } else { None };
-        (controllers::Config { accounts, ..config }, embedded)
+        let accounts = if *has_service_account_credentials { Some(accounts) } else { None };
+        (controllers::Config { accounts, ..config.clone() }, embedded.clone())
     }
 }
 

@@ -25,7 +25,7 @@ fn without_arguments_the_defaults_stay() {
         (settings.gate.limits, settings.gate.tokens.issuers),
         (Limits::default(), vec![ISSUER.to_owned()])
     );
-    assert_eq!(settings.controllers.0.tuning, controllers::Tuning::default());
+    assert_eq!(settings.controllers.config.tuning, controllers::Tuning::default());
     assert_eq!(
         format!("{:?}", settings.scheduler),
         format!("{:?}", (scheduler::Settings::default(), Embedded::default()))
@@ -40,19 +40,18 @@ fn arguments_reach_their_components() {
     let (settings, config) = parse(line, false).expect("valid");
     assert_eq!(settings.gate.tokens.issuers, ["https://a", ISSUER]);
     assert_eq!(config.kubelet_address_types, ["Hostname"]);
-    assert_eq!(settings.controllers.0.tuning.terminated_pods, 7);
+    assert_eq!(settings.controllers.config.tuning.terminated_pods, 7);
     assert_eq!(settings.scheduler.0.backoff.unschedulable.as_secs(), 9);
     assert_ne!(settings.cloud.0, cloud::Selection::default());
 }
 
 #[test]
-fn what_the_server_owns_is_refused_with_the_flag_to_use() {
+fn invalid_arguments_are_refused_with_their_reason() {
     for (line, message) in [
         (
-            "--kube-apiserver-arg secure-port=1",
-            "--kube-apiserver-arg: --secure-port cannot be set here: use --https-listen-port",
+            "--kube-apiserver-arg etcd-servers=a",
+            "--kube-apiserver-arg: --etcd-servers cannot be set here: use --datastore-endpoint",
         ),
-        ("--kube-controller-manager-arg cluster-cidr=10.0.0.0/8", "use --cluster-cidr"),
         ("--kube-controller-manager-arg node-cidr-mask-size=8", "--cluster-cidr"),
         ("--kube-scheduler-arg leader-elect=false", "must elect a leader"),
         ("--kube-scheduler-arg leader-elect-lease-duration=1s", "must be greater than the renew deadline"),
@@ -63,6 +62,13 @@ fn what_the_server_owns_is_refused_with_the_flag_to_use() {
         let error = parse(line, true).err().expect(line);
         assert!(error.contains(message), "{line}: {error}");
     }
+}
+
+#[test]
+fn a_cni_plugin_can_take_over_the_allocation_of_pod_cidrs() {
+    let allocates = |line| parse(line, false).expect("valid").0.controllers.config.node_ranges.is_some();
+    assert!(allocates("") && allocates("--kube-controller-manager-arg allocate-node-cidrs"));
+    assert!(!allocates("--kube-controller-manager-arg allocate-node-cidrs=false"));
 }
 
 fn assert_knows_flags<Standalone: clap::Args>(component: &'static str) {

@@ -2,7 +2,7 @@
 
 use super::error::invalid_line;
 use super::scalar::Resolved;
-use super::tree::{self, Content, Node};
+use super::tree::{self, Content, Document, Duplicate, Node};
 use crate::decode::DecodeError;
 
 /// A key and its values.
@@ -14,6 +14,8 @@ pub struct Setting {
     pub line: usize,
     /// One value for a scalar, and none for null.
     pub values: Vec<SettingValue>,
+    /// Whether the file has the key more than once. These are its last values.
+    pub is_repeated: bool,
 }
 
 /// A scalar.
@@ -30,21 +32,30 @@ pub struct SettingValue {
 /// Reads a flat file, in the order of its keys' names.
 ///
 /// # Errors
-/// As [`super::from_str`], and for nested mappings and lists.
+/// As [`super::from_str`], and for nested mappings and lists. A key may be repeated, as in k3s.
 pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     let text = super::text(bytes)?;
-    super::from_str::<serde::de::IgnoredAny>(&text)?;
+    let only_repeats_keys =
+        |document: Document<'_>| Ok(!document.duplicates.is_empty() && !document.has_more);
+    if !tree::with_document(&text, only_repeats_keys).unwrap_or(false) {
+        super::from_str::<serde::de::IgnoredAny>(&text)?;
+    }
 
     tree::with_document(&text, |document| match &document.root.content {
         Content::Scalar(_, Resolved::Null) => Ok(Vec::new()),
         Content::Mapping(entries) => {
-            entries.iter().map(|(key, node)| read_setting(&text, key, node)).collect()
+            entries.iter().map(|(key, node)| read_setting(&text, key, node, &document.duplicates)).collect()
         }
         _ => Err(invalid_line(document.root.line, "expected lines of the form `key: value`")),
     })
 }
 
-fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeError> {
+fn read_setting(
+    text: &str,
+    key: &str,
+    node: &Node<'_>,
+    duplicates: &[Duplicate],
+) -> Result<Setting, DecodeError> {
     let (items, line) = match &node.content {
         Content::Sequence(items) => (&items[..], key_line(text, key, node.line)),
         Content::Mapping(_) => (std::slice::from_ref(node), key_line(text, key, node.line)),
@@ -67,7 +78,8 @@ fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, Decod
         }
     }
 
-    Ok(Setting { key: key.to_owned(), line, values })
+    let is_repeated = duplicates.iter().any(|duplicate| duplicate.line == node.line && !duplicate.by_merge);
+    Ok(Setting { key: key.to_owned(), line, values, is_repeated })
 }
 
 /// The line of a field such as `profiles[0].plugins`, if the document has it.

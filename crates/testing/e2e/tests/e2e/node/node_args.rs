@@ -32,7 +32,7 @@ const INVALID_STATIC_POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: in
 fn kubelet_and_kube_proxy_args_take_effect() {
     let cluster = Cluster::machine("node-args", Form::Server);
     for (arg, expected) in [
-        ("--kubelet-arg cluster-domain=x", "use --cluster-domain"),
+        ("--kubelet-arg kubeconfig=/k", "use --server and --token"),
         ("--kube-proxy-arg proxy-mode=userspace", "unknown proxy mode"),
     ] {
         let line = format!("timeout 60 {} {} {arg}", binary().display(), cluster.server_arguments());

@@ -96,8 +96,11 @@ fn wrong_flags_stop_the_start(cluster: &Cluster) {
     let server = cluster.server_arguments();
     for (line, expected) in [
         (format!("{server} --kube-apiserver-arg audit-policy-file=/none"), "--audit-policy-file: /none"),
-        (format!("{server} --kube-apiserver-arg secure-port=1"), "use --https-listen-port"),
-        ("kube-scheduler -v=2 --feature-gates=MemoryQoS=true".to_owned(), "MemoryQoS=true is not supported"),
+        (format!("{server} --kube-apiserver-arg etcd-servers=a"), "use --datastore-endpoint"),
+        (
+            "kube-scheduler -v=2 --feature-gates=CSIVolumeHealth=true".to_owned(),
+            "CSIVolumeHealth=true is not supported",
+        ),
     ] {
         let error =
             cluster.try_inside(&format!("timeout 60 {} {line}", binary().display())).expect_err(&line);

@@ -3,6 +3,7 @@
 pub mod adopted;
 pub mod callers;
 pub mod chains;
+pub mod every_argument;
 pub mod extensions;
 pub mod forecasts;
 pub mod from_k3s;

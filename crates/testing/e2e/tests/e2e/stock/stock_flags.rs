@@ -24,7 +24,7 @@ const HIDDEN: [&str; 6] = [
     "show-hidden-metrics-for-version",
 ];
 
-fn programs() -> [(&'static Program, Command); 6] {
+pub(super) fn programs() -> [(&'static Program, Command); 6] {
     fn of<T: Args>(program: &'static Program) -> (&'static Program, Command) {
         (program, T::augment_args(Command::new(program.name)))
     }
@@ -77,7 +77,7 @@ fn every_stock_flag_and_gate_is_classed() {
                 problems.push(format!("{name} --{flag}: known: {is_known}, takes a value: {takes_word}"));
             }
         }
-        let unknown = program.entries().into_iter().filter(|entry| entry.class != FlagClass::Embedded);
+        let unknown = program.entries().into_iter().filter(|entry| !entry.class.is_honoured_standalone());
         let unknown =
             unknown.filter(|entry| !stock.contains_key(entry.name) && !HIDDEN.contains(&entry.name));
         problems.extend(unknown.map(|entry| format!("{name} --{}: not a stock flag", entry.name)));
@@ -98,7 +98,7 @@ fn each_flag_has_one_class() {
         for FlagEntry { name, class, reason, .. } in program.entries() {
             let flag = format!("{} --{name}", program.name);
             assert!(seen.insert(name) && !reason.is_empty(), "{flag} is listed twice, or has no reason");
-            assert_eq!(honoured(&command).contains(name), class == FlagClass::Embedded, "{flag}");
+            assert_eq!(honoured(&command).contains(name), class.is_honoured_standalone(), "{flag}");
         }
     }
 }
@@ -112,6 +112,8 @@ fn flag_table(entries: Vec<FlagEntry>) -> String {
     }
     let mut table = "| Flags | Class | Reason |\n|---|---|---|\n".to_owned();
     for ((class, reason), flags) in rows {
+        let reason =
+            if class == FlagClass::Translated { format!("sets `--{reason}`") } else { reason.to_owned() };
         let class = format!("{class:?}").to_lowercase();
         writeln!(table, "| {} | {class} | {} |", flags.join(", "), reason.replace('*', "\\*"))
             .expect("a string");

@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Writes the files that examples.txt names into the working directory. Nothing listens at their addresses.
 set -eu
 object() { echo "{apiVersion: $2, kind: $3, $4}" >"$1"; }

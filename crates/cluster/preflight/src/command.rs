@@ -121,6 +121,15 @@ pub async fn at_start(setup: &Setup) -> Result<()> {
     Ok(())
 }
 
+/// Logs what a node would change for the machine's other uses. A service's own warnings come too late, and go to the journal.
+pub fn before_install(setup: &Setup) {
+    for finding in setup.node.iter().flat_map(shared_host::check) {
+        if finding.status == Status::Warning {
+            tracing::warn!("{finding}");
+        }
+    }
+}
+
 /// The warnings and failures that could explain why a container or a sandbox does not start.
 pub fn container_problems(setup: &Setup) -> Vec<Finding> {
     let Some(node) = &setup.node else { return Vec::new() };

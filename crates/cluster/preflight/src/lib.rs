@@ -19,7 +19,8 @@ mod setup;
 mod shared_host;
 
 pub use command::{
-    CheckConfigFlags, at_start, check_config, check_local_cluster, container_problems, firewall_problems,
+    CheckConfigFlags, at_start, before_install, check_config, check_local_cluster, container_problems,
+    firewall_problems,
 };
 pub use finding::{Finding, Status};
 pub use packet_rules::try_packet_rules;

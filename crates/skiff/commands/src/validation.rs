@@ -60,8 +60,21 @@ pub fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service>
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
         let flags = Flags::try_parse_from(service.line.words())?;
         check_components(&flags.command).map_err(|error| service.line.locate(error))?;
+        warn_of_host_changes(&flags.command);
     }
     Ok(service)
+}
+
+fn warn_of_host_changes(command: &Command) {
+    let setup = match command {
+        Command::Server(flags) => flags.setup(),
+        Command::Agent(flags) => flags.setup(false),
+        _ => return,
+    };
+    match setup {
+        Ok(setup) => preflight::before_install(&setup),
+        Err(error) => tracing::warn!("cannot check the machine: {error:#}"),
+    }
 }
 
 /// Parses `server` or `agent` and its flags, without this machine's config.yaml and this process's directory.

@@ -26,6 +26,7 @@ use crate::authority::AuthorityFollower;
 use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose, Validity};
 use crate::discovery;
 use crate::failover::KnownServers;
+use crate::local_address::Servers;
 use crate::server_token::ServerToken;
 use crate::session::{AGENT_TOKEN, Session};
 use crate::skew::{self, Skew};
@@ -146,6 +147,8 @@ pub struct JoinedNode {
     pub authority_path: PathBuf,
     /// The servers that are running.
     pub servers: tokio::sync::watch::Receiver<Vec<std::net::SocketAddr>>,
+    /// The servers that its clients use.
+    pub used_servers: Servers,
 }
 
 /// Joins, or resumes with the stored certificates, and starts their rotation. `None` if shutdown comes first.
@@ -180,6 +183,7 @@ pub async fn join(
         network_identity.clone(),
         Component::KubeProxy,
     )?;
+    let used_servers = Servers::new(server, known_servers.failover.clone())?;
     let servers = known_servers.start(base.context(network.clone()));
 
     let serving_path = directory.join("kubelet-serving.pem");
@@ -217,7 +221,17 @@ pub async fn join(
     context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(follower.run()));
 
     let server = server.to_owned();
-    Ok(Some(JoinedNode { server, identity, client, network, serving, authority, authority_path, servers }))
+    Ok(Some(JoinedNode {
+        server,
+        identity,
+        client,
+        network,
+        serving,
+        authority,
+        authority_path,
+        servers,
+        used_servers,
+    }))
 }
 
 /// kube-proxy's stored certificate, or a new one that the kubelet's `client` requests. `None` if shutdown comes first.

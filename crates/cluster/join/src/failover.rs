@@ -10,6 +10,7 @@ use anyhow::Result;
 use api_client::connect::for_component;
 use api_client::failover::Failover;
 use api_client::informer::{Informer, Selection};
+use api_client::kubeconfig::Kubeconfig;
 use api_client::options::BaseContext;
 use api_client::{Api, Context};
 use data_dir::layout::AgentFiles;
@@ -18,6 +19,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use small_code::SpawnBoxed;
 use tokio::sync::{Notify, watch};
 
+use crate::local_address::Servers;
 use crate::restores::LastRestore;
 
 /// One `ADDRESS:PORT` per line, below the data directory.
@@ -120,17 +122,29 @@ fn read_servers(path: &Path) -> Result<Vec<SocketAddr>> {
     Ok(text.lines().take(MAX_SERVERS).map(str::parse).collect::<Result<_, _>>()?)
 }
 
-/// The kubelet's and kube-proxy's clients for the agent of a server. They outlast that server if there are others.
-pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<(kube::Client, kube::Client)> {
+/// The clients of a server's agent. They outlast that server if there are others.
+pub struct LocalClients {
+    /// The kubelet's.
+    pub kubelet: kube::Client,
+    /// That of kube-proxy, DNS and the pod network.
+    pub proxy: kube::Client,
+    /// The servers that they use.
+    pub servers: Servers,
+}
+
+/// Connects with the kubeconfigs that the server has written for its agent.
+pub fn local_clients(data_dir: &Path, base: &BaseContext) -> Result<LocalClients> {
     let files = AgentFiles::below(data_dir);
     let servers = KnownServers::load(data_dir);
     let connect =
         |path: &Path, component| for_component(path, Some(component), Some(servers.failover.clone()));
     let kubelet = connect(&files.kubelet_kubeconfig, Component::Kubelet)?;
     let proxy = connect(&files.proxy_kubeconfig, Component::KubeProxy)?;
+    let url = Kubeconfig::read(&files.kubelet_kubeconfig)?.endpoint.server;
+    let used = Servers::new(&url, servers.failover.clone())?;
 
     servers.start(base.context(proxy.clone()));
-    Ok((kubelet, proxy))
+    Ok(LocalClients { kubelet, proxy, servers: used })
 }
 
 /// Leaves a server that accepts connections but is not ready, such as one that is cut off from etcd's quorum.

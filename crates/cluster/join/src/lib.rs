@@ -10,6 +10,7 @@ mod certificates;
 mod discovery;
 pub mod failover;
 pub mod kubeconfig_command;
+pub mod local_address;
 mod restores;
 pub mod server_token;
 pub mod session;

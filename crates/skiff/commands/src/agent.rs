@@ -13,6 +13,7 @@ use futures::TryFutureExt as _;
 use host::nft::NftProgram;
 use installer::cluster_upgrade::machine::LocalMachine;
 use join::agent::LocalNode;
+use join::failover::LocalClients;
 use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
 use kube_proxy::status::ProxyHealth;
@@ -71,6 +72,9 @@ async fn start_components(
     base: &BaseContext,
 ) -> Result<JoinSet<Result<()>>> {
     let node = &flags.node;
+    let (port, shutdown) = (node.lb_server_port, base.shutdown.clone());
+    base.tasks.spawn_boxed(join::local_address::serve(port, node.address(), credentials.servers, shutdown));
+
     let node_ranges = flags.node.addressing.node_ranges();
     let ranges = Ranges {
         unmasqueraded: node.backend.unmasqueraded(),
@@ -248,6 +252,7 @@ struct Credentials {
     kubelet: kube::Client,
     proxy: kube::Client,
     tls: ServerTls,
+    servers: join::local_address::Servers,
 }
 
 /// Joins `--server`, or reads the files that a local server wrote. `None` if shutdown comes first.
@@ -301,7 +306,7 @@ async fn join_server(
         client_ca_file: Some(joined.authority_path),
         clients: vec![pki::KUBELET_CLIENT.to_owned()],
     };
-    Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls }))
+    Ok(Some(Credentials { kubelet: joined.client, proxy: joined.network, tls, servers: joined.used_servers }))
 }
 
 fn read_local_credentials(data_dir: &Path, base: &BaseContext) -> Result<Credentials> {
@@ -312,10 +317,10 @@ fn read_local_credentials(data_dir: &Path, base: &BaseContext) -> Result<Credent
     let identity = Identity::from_files(&files.serving_certificate, &files.serving_key)
         .context("cannot load the kubelet's serving certificate")?;
 
-    let (kubelet, proxy) = join::failover::local_clients(data_dir, base)?;
+    let LocalClients { kubelet, proxy, servers } = join::failover::local_clients(data_dir, base)?;
     let clients = vec![pki::KUBELET_CLIENT.to_owned()];
     let tls = ServerTls { identity, client_ca, client_ca_file: Some(files.client_ca), clients };
-    Ok(Credentials { kubelet, proxy, tls })
+    Ok(Credentials { kubelet, proxy, tls, servers })
 }
 
 /// Refuses an invalid configuration of the kubelet or kube-proxy before the node joins and writes its certificates.

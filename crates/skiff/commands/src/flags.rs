@@ -152,6 +152,10 @@ pub struct NodeFlags {
     /// Do not run kube-proxy, so that another implementation can handle Services
     #[arg(long)]
     pub disable_kube_proxy: bool,
+    /// Port of 127.0.0.1 on which the node relays to a working API server, for a CNI plugin that replaces kube-proxy; 0 turns
+    /// that off
+    #[arg(long, default_value_t = 6444, value_name = "PORT")]
+    pub lb_server_port: u16,
     /// Do not try containers, packet rules and the pod network at the start and every hour
     #[arg(long)]
     pub disable_self_test: bool,

@@ -67,7 +67,7 @@ impl ServerCondition {
             // This server cannot write without its etcd member. The kubelet's client finds another server.
             if clients.len() == 1 && !messages.is_empty() {
                 match join::failover::local_clients(&self.data_dir, &BaseContext::new(&fallback_shutdown)) {
-                    Ok((kubelet, _)) => clients.push(kubelet),
+                    Ok(local) => clients.push(local.kubelet),
                     Err(error) => {
                         tracing::warn!(error = format!("{error:#}"), "failed to connect to the other servers")
                     }

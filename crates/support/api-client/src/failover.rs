@@ -7,6 +7,7 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::{Arc, Weak};
 
 use offload::{Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
 use tower::BoxError;
 
 /// The name that a server must have when it is reached by address. Every API server has it, and no node can get it, so a
@@ -42,6 +43,8 @@ struct State {
     current: Target,
     /// The open connections to the current server.
     sockets: Vec<Weak<TcpStream>>,
+    /// Cancelled when another server becomes the current one.
+    on_switch: CancellationToken,
 }
 
 impl State {
@@ -62,6 +65,7 @@ impl State {
 
         let server = target.map_or_else(|| "the configured URL".to_owned(), |address| address.to_string());
         tracing::info!(server, "switching to another API server");
+        std::mem::take(&mut self.on_switch).cancel();
         for socket in self.sockets.drain(..).filter_map(|socket| socket.upgrade()) {
             if let Err(error) = socket.shutdown(Shutdown::Both) {
                 tracing::debug!(%error, "a connection to the previous API server was closed already");
@@ -96,6 +100,12 @@ impl Failover {
         if let Some(next) = state.targets().into_iter().find(|target| *target != state.current) {
             state.switch(next);
         }
+    }
+
+    /// The current server, or `None` for that of the clients' URL, and a token that is cancelled when the clients leave it.
+    pub fn current(&self) -> (Option<SocketAddr>, CancellationToken) {
+        let state = self.state();
+        (state.current, state.on_switch.clone())
     }
 
     pub(crate) fn targets(&self) -> Vec<Target> {

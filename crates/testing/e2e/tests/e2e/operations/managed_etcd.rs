@@ -225,6 +225,13 @@ fn agents_fail_over(cluster: &Cluster, two: &Neighbour<'_>, worker: &Neighbour<'
     for (node, before) in before {
         until(90, "the node reaches another server", || renewed(node).is_ok_and(|now| Some(now) != before));
     }
+
+    // A CNI plugin's pods use this address, on an agent and on the server that is down alike.
+    let config = two.data().join("server/cred/admin.kubeconfig");
+    let server = "--server https://127.0.0.1:6444 --request-timeout 20s";
+    let line = format!("out/bin/kubectl --kubeconfig {} {server} get --raw /readyz", config.display());
+    until(60, "the agent relays to a server", || worker.try_inside(&line).is_ok());
+    until(60, "the dead server's agent relays to another", || cluster.try_inside(&line).is_ok());
 }
 
 /// The first server is down.

@@ -73,6 +73,7 @@ mod requests;
 mod resource_claims;
 mod route;
 mod rules;
+mod runtime_socket;
 mod scheduler_cache;
 mod scheduling;
 mod selectors;

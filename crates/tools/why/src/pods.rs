@@ -13,7 +13,7 @@ use crate::logs::mentions;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
-use crate::{containers, node_state, nodes, pod_volumes, scheduling, sources};
+use crate::{containers, node_state, nodes, pod_volumes, runtime_socket, scheduling, sources};
 
 /// A pod that has not started by then is stuck, even if nothing reports an error.
 const MAX_SILENT_SECONDS: i64 = 300;
@@ -127,6 +127,7 @@ fn scheduled_pod_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let mut causes =
         if status::phase(pod) == "Pending" { pod_volumes::blocking_pvcs(snapshot, pod) } else { Vec::new() };
     causes.extend(container_causes(&subject));
+    runtime_socket::explain(snapshot, pod, &mut causes);
     if status::phase(pod) == "Pending" {
         causes.extend(failing_node_cause(snapshot, pod));
     }

@@ -85,6 +85,8 @@ pub struct Config {
     pub runtime_endpoint: Option<PathBuf>,
     /// The runtime that the kubelet runs.
     pub runtime_kind: RuntimeKind,
+    /// Replaces the runtime's own name in the API.
+    pub reported_runtime_name: Option<String>,
     /// The settings of the built-in runtime.
     pub builtin: BuiltinSettings,
     /// The settings of whichever runtime Skiff runs.
@@ -210,6 +212,7 @@ impl Config {
             container_log_max_files: 5,
             runtime_endpoint: None,
             runtime_kind: RuntimeKind::Containerd,
+            reported_runtime_name: None,
             builtin: BuiltinSettings::default(),
             managed: ManagedSettings::default(),
             containerd_additions: Default::default(),

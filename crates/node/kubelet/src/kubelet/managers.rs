@@ -217,6 +217,7 @@ impl Kubelet {
             node: node.clone(),
             events: events.clone(),
             runtime: runtime.clone(),
+            runtime_socket: crate::volumes::RuntimeSocket::of(config),
             mounts: self.mounts.clone(),
             images: images.clone(),
             image_mounts: KeyedLock::default(),

@@ -307,6 +307,8 @@ pub struct NodeFacts {
     pub addresses: Vec<String>,
     /// The runtime's name, which prefixes container IDs.
     pub runtime_name: String,
+    /// Another prefix for container IDs.
+    pub reported_runtime_name: Option<String>,
     /// `allowedUnsafeSysctls`; a trailing `*` matches any suffix.
     pub unsafe_sysctls: Vec<String>,
     pub app_armor: bool,

@@ -479,7 +479,8 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerS
 }
 
 fn api_container_id(inputs: &Inputs<'_>, id: &str) -> String {
-    format!("{}://{id}", inputs.node.runtime_name)
+    let node = &inputs.node;
+    format!("{}://{id}", node.reported_runtime_name.as_ref().unwrap_or(&node.runtime_name))
 }
 
 /// A duration as Go prints it, in thousandths of a second: `350ms`, `1.5s`, `2m40s`, `5m0s`.

@@ -171,11 +171,14 @@ fn basic_amounts(cpu: String, memory: String, storage: String, pods: u32) -> Amo
 fn node_info(config: &Config, facts: &NodeObservation, old: &NodeStatus) -> NodeSystemInfo {
     let machine = &facts.machine;
     let known = old.node_info.as_ref().map(|info| info.container_runtime_version.clone());
+    let reported_name = config.reported_runtime_name.as_deref();
     let runtime = match &facts.runtime {
-        Ok((version, _)) => format!("{}://{}", version.runtime_name, version.runtime_version),
-        Err(_) => known
-            .filter(|known| !known.is_empty())
-            .unwrap_or_else(|| format!("{}://Unknown", config.runtime_kind.cri_name())),
+        Ok((version, _)) => {
+            format!("{}://{}", reported_name.unwrap_or(&version.runtime_name), version.runtime_version)
+        }
+        Err(_) => known.filter(|known| !known.is_empty()).unwrap_or_else(|| {
+            format!("{}://Unknown", reported_name.unwrap_or(config.runtime_kind.cri_name()))
+        }),
     };
 
     NodeSystemInfo {

@@ -26,6 +26,10 @@ pub struct RuntimeFlags {
     /// Give the devices of device plugins, and raw block volumes, to a container's runAsUser and runAsGroup
     #[arg(long)]
     pub nonroot_devices: bool,
+    /// Name that container IDs and the Node's runtime version begin with, for tools that only know containerd://; it changes
+    /// nothing else
+    #[arg(long, value_name = "NAME", value_parser = parse_runtime_name)]
+    pub reported_runtime_name: Option<String>,
 }
 
 impl RuntimeFlags {
@@ -51,6 +55,7 @@ impl RuntimeFlags {
              set only one of them"
         );
 
+        config.reported_runtime_name = self.reported_runtime_name.clone();
         config.runtime_kind = self.choose(config)?;
         if !config.runs_builtin_runtime() {
             ensure!(
@@ -130,6 +135,14 @@ fn set_default_handler(config: &mut Config, name: &str) -> Result<()> {
     }
     config.managed.default_handler = Some(name.to_owned());
     Ok(())
+}
+
+fn parse_runtime_name(text: &str) -> Result<String> {
+    ensure!(
+        api_machinery::names::is_dns1123_label(text).is_empty(),
+        "must be a name such as containerd or cri-o"
+    );
+    Ok(text.to_owned())
 }
 
 fn parse_program(text: &str) -> Result<String> {

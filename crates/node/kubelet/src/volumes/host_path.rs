@@ -135,6 +135,8 @@ impl VolumeManager {
         source: &HostPathVolumeSource,
         path: &Path,
     ) -> Result<(), HostPathError> {
+        self.runtime_socket.warn_if_missing(&self.events, pod, path);
+
         let path_type = source.type_.as_deref().unwrap_or_default();
         let is_of_kubelet =
             path.starts_with(self.paths.agent_dir()) || path.starts_with(crate::paths::UPSTREAM_ROOT);

@@ -13,6 +13,7 @@ mod mounts;
 mod nested_mounts;
 mod nfs;
 mod pvc;
+mod runtime_socket;
 mod size_limits;
 mod states;
 mod trust_bundles;
@@ -55,6 +56,7 @@ pub(crate) use images::RuntimeImageMounts;
 pub(crate) use mounts::{MountParts, termination_file};
 pub(crate) use projected::Projector;
 pub(crate) use pvc::claim_name;
+pub(crate) use runtime_socket::RuntimeSocket;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum VolumeError {
@@ -95,6 +97,7 @@ pub(crate) struct VolumeManager {
     pub node: Arc<NodeInfo>,
     pub events: EventRecorder,
     pub runtime: Arc<dyn Runtime>,
+    pub runtime_socket: RuntimeSocket,
     pub mounts: Arc<dyn Mounts>,
     pub images: Arc<ImageManager>,
     /// Held while an image volume is mounted.

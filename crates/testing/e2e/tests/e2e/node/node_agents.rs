@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::ServiceAccount;
 use serde_json::{Value, json};
 
-use crate::harness::machine::{Cluster, Form, until};
+use crate::harness::machine::{Cluster, Form, binary, until};
 use crate::harness::runtime::Runtime;
 
 const CLAIM: &str = "
@@ -54,7 +54,12 @@ fn read_field(cluster: &Cluster, object: &str, path: &str) -> String {
 #[test]
 fn backup_and_log_agents_find_the_files_of_later_pods() {
     let cluster = Cluster::machine("node-agents", Form::Server).with_runtime(Runtime::Builtin);
-    cluster.begin();
+    cluster.prepare();
+    cluster.start_skiff(
+        "server.log",
+        &format!("{} --reported-runtime-name containerd", cluster.server_arguments()),
+    );
+    cluster.wait_for_server();
     cluster.api().wait_until_created::<ServiceAccount>("default");
     run_pod(
         &cluster,
@@ -69,12 +74,31 @@ fn backup_and_log_agents_find_the_files_of_later_pods() {
     check_log_is_readable(&cluster);
     check_static_pod_has_directory(&cluster);
     check_volumes_can_be_restored(&cluster);
+    check_missing_runtime_socket_is_explained(&cluster);
+}
+
+/// Spegel mounts containerd's socket. Creating the path, which is the advice for other hostPaths, would not help it.
+fn check_missing_runtime_socket_is_explained(cluster: &Cluster) {
+    let socket = json!({"hostPath": {"path": "/run/containerd/containerd.sock", "type": "Socket"}});
+    cluster.apply(&build_pod("mirror", &[("/socket", socket)]).to_string());
+
+    let why =
+        format!("{} why pod/mirror --kubeconfig {}", binary().display(), cluster.kubeconfig().display());
+    until(60, "why names the runtime", || {
+        let text = cluster.try_inside(&why).unwrap_or_else(|text| text);
+        text.contains("runs Skiff's built-in runtime") && !text.contains("Otherwise create the path")
+    });
 }
 
 /// Fluent Bit mounts only /var/log, so links must stay within it. It matches the file's name with the pod's status.
 fn check_log_is_readable(cluster: &Cluster) {
     let container = read_field(cluster, "pod app", ".status.containerStatuses[0].containerID");
-    let (_, id) = container.split_once("://").expect("a runtime and an ID");
+    // Grafana's chart parses the CRI's log format only behind this prefix.
+    let id = container.strip_prefix("containerd://").expect("the reported name");
+    assert!(
+        read_field(cluster, "node skiff-node", ".status.nodeInfo.containerRuntimeVersion")
+            .starts_with("containerd://")
+    );
     assert_eq!(id.len(), 64, "Fluent Bit's pattern does not match {id}");
 
     let read = format!("exec agent -- cat /var/log/containers/app_default_main-{id}.log");

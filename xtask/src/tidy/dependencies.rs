@@ -218,6 +218,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         &[
             "api-machinery",
             "api-client",
+            "field-support",
             "data-dir",
             "dns",
             "host",

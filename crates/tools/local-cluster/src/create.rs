@@ -236,10 +236,13 @@ fn warn_of_hidden_network(description: &Description) -> Result<()> {
 
 fn print_summary(layout: &Layout, description: &Description, context: Option<String>) {
     let name = &layout.name;
-    let mut lines = vec![
-        format!("cluster {name:?} is ready: {}", description.nodes.join(", ")),
-        describe_network(layout, description.internet),
-    ];
+    let mut lines = vec![format!("cluster {name:?} is ready: {}", description.nodes.join(", "))];
+    if !description.has_pod_network() {
+        let pods = description.inner_networks()[0];
+        lines
+            .push(format!("its nodes are NotReady until you install a CNI plugin, with the pod CIDR {pods}"));
+    }
+    lines.push(describe_network(layout, description.internet));
     lines.extend(describe_mappings(description));
     if sudo::Caller::detect().is_some() {
         lines.push(format!("it belongs to root; for kubectl, save the output of `sudo skiff cluster kubeconfig --name {name}`"));

@@ -37,6 +37,9 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_mins(2);
 /// The name at which nodes and pods reach this machine's loopback ports.
 pub const HOST_NAME: &str = "host.skiff.internal";
 
+/// The servers' flag for a cluster whose CNI plugin the user installs.
+pub const NO_POD_NETWORK: &str = "flannel-backend=none";
+
 /// The join token, in a node's data directory.
 pub const TOKEN: &str = "join-token";
 
@@ -99,6 +102,16 @@ fn one() -> usize {
 impl Description {
     pub fn is_first_format(&self) -> bool {
         self.format == 1
+    }
+
+    /// The servers' own choice of a pod network, which takes the place of `pod_network`.
+    pub fn flannel_backend(&self) -> Option<&str> {
+        self.server_args.iter().rev().find_map(|argument| argument.strip_prefix("flannel-backend="))
+    }
+
+    /// Whether Skiff provides the pod network.
+    pub fn has_pod_network(&self) -> bool {
+        self.flannel_backend() != Some("none")
     }
 
     /// The networks of pods and Services, as the servers' flags spell them.

@@ -157,14 +157,37 @@ fn mount_kernel_file_systems(has_own_cgroups: bool) -> Result<()> {
     let inherit = |path: &str| bind(&on_machine(Path::new(path)), Path::new(path));
     inherit("/proc")?;
     inherit("/dev")?;
+
+    // A new one shows the node's own links.
+    mount_new("sysfs", "/sys", RESTRICTED, "")?;
     if !user_namespace::is_inside() {
-        return inherit("/sys");
+        return inherit_mounts_below_sys();
     }
 
     // Without this machine's cgroups, which the kubelet would try to use.
-    mount_new("sysfs", "/sys", RESTRICTED, "")?;
     if has_own_cgroups {
         mount_new("cgroup2", delegation::MOUNT_POINT, RESTRICTED, "")?;
+    }
+    Ok(())
+}
+
+/// All but the BPF file system: CNI plugins pin their maps there by fixed names, so nodes would overwrite each other's.
+fn inherit_mounts_below_sys() -> Result<()> {
+    let machine_sys = on_machine(Path::new("/sys"));
+    let mut inherited: Vec<PathBuf> = Vec::new();
+    for mount in host::mount::table()? {
+        let Ok(below) = mount.at.strip_prefix(&machine_sys) else { continue };
+        let target = Path::new("/sys").join(below);
+        let is_covered = inherited.iter().any(|parent| target.starts_with(parent));
+        if mount.at != machine_sys
+            && mount.kind != "bpf"
+            && !is_covered
+            && mount.at.exists()
+            && target.exists()
+        {
+            bind(&mount.at, &target)?;
+            inherited.push(target);
+        }
     }
     Ok(())
 }

@@ -193,8 +193,6 @@ async fn run_skiff(
     number: usize,
     node: &str,
 ) -> Result<()> {
-    let network = clap::ValueEnum::to_possible_value(&description.pod_network);
-    let network = network.map(|value| value.get_name().to_owned()).unwrap_or_default();
     let address = description.subnet.node(number).to_string();
     let cgroup = format!("{}/{node}", layout.cgroup());
     let common_flags = [
@@ -209,13 +207,17 @@ async fn run_skiff(
         &address,
         "--cgroup-root",
         &cgroup,
-        "--pod-network",
-        &network,
     ];
 
     let mut command = vec![PROGRAM.to_owned()];
     command.extend(role_arguments(description, number));
     command.extend(common_flags.map(str::to_owned));
+    // Agents learn the other flag from their server.
+    if description.flannel_backend().is_none()
+        && let Some(network) = clap::ValueEnum::to_possible_value(&description.pod_network)
+    {
+        command.extend(["--pod-network".to_owned(), network.get_name().to_owned()]);
+    }
     if let Some(runtime) = &description.container_runtime {
         command.push(format!("--container-runtime={runtime}"));
     }
@@ -237,6 +239,12 @@ pub fn configured_arguments(description: &Description, number: usize) -> Vec<Str
     arguments.extend(description.kubelet_args.iter().map(|flag| format!("--kubelet-arg={flag}")));
     let of_node = description.node_args.iter().filter(|argument| argument.node == number);
     arguments.extend(of_node.map(|argument| format!("--{}", argument.flag)));
+
+    // As on kind, NetworkPolicies are up to the user's plugin.
+    let is_policy_set = arguments.iter().any(|flag| flag.starts_with("--disable-network-policy"));
+    if !description.has_pod_network() && !is_policy_set {
+        arguments.push("--disable-network-policy".to_owned());
+    }
 
     for (name, value) in DEFAULT_KUBELET_ARGS {
         let is_given =

@@ -108,8 +108,12 @@ pub async fn wait_for_api_server(layout: &Layout, limit: Duration) -> Result<()>
     }
 }
 
-/// Waits until all nodes are ready. On timeout, the error names those that are not.
+/// Waits until all nodes are ready. On timeout, the error names those that are not. A node that waits for the user's CNI
+/// plugin only has to report.
 pub async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration) -> Result<()> {
+    let has_pod_network = layout.description()?.has_pod_network();
+    let may_stay_unready = |node: &str| !has_pod_network && !has_cni_configuration(layout, node);
+
     let tasks = TaskTracker::new();
     let shutdown = CancellationToken::new();
     let client = api_client::connect::from_kubeconfig(&layout.kubeconfig())?;
@@ -120,12 +124,12 @@ pub async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration
     let notify = changed.clone();
     informer.on_change(move |_| notify.notify_one());
     let all_ready = async {
-        while !unready_nodes(&informer, names).is_empty() {
+        while !unready_nodes(&informer, names, &may_stay_unready).is_empty() {
             changed.notified().await;
         }
     };
     let done = tokio::time::timeout(limit, all_ready).await;
-    let unready = unready_nodes(&informer, names).join("; ");
+    let unready = unready_nodes(&informer, names, &may_stay_unready).join("; ");
 
     shutdown.cancel();
     tasks.close();
@@ -136,8 +140,17 @@ pub async fn wait_until_ready(layout: &Layout, names: &[String], limit: Duration
     Ok(())
 }
 
+fn has_cni_configuration(layout: &Layout, node: &str) -> bool {
+    let directory = layout.node(node).join("root/etc/cni/net.d");
+    std::fs::read_dir(directory).is_ok_and(|mut files| files.next().is_some())
+}
+
 /// The nodes that are not ready, and why.
-fn unready_nodes(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
+fn unready_nodes(
+    informer: &Informer<Node>,
+    names: &[String],
+    may_stay_unready: &dyn Fn(&str) -> bool,
+) -> Vec<String> {
     let all = informer.list();
     let mut found = Vec::new();
     for name in names {
@@ -146,6 +159,7 @@ fn unready_nodes(informer: &Informer<Node>, names: &[String]) -> Vec<String> {
         let mut conditions = status.into_iter().flat_map(|status| status.conditions.iter().flatten());
         match conditions.find(|condition| condition.type_ == "Ready") {
             Some(ready) if ready.status == "True" => {}
+            Some(ready) if ready.status == "False" && may_stay_unready(name) => {}
             Some(ready) => found.push(format!("{name}: {}", ready.message.as_deref().unwrap_or("not ready"))),
             None => found.push(format!("{name} has not joined")),
         }

@@ -18,7 +18,8 @@ use crate::switch_process::MAX_OPEN_FILES;
 use crate::{create, nodes, power, progress, requirements, switch, user_namespace};
 
 /// The stored objects depend on the flags that start like this.
-const FIXED_FLAGS: [&str; 4] = ["cluster-cidr", "service-cidr", "datastore-endpoint", "datastore-prefix"];
+const FIXED_FLAGS: [&str; 5] =
+    ["cluster-cidr", "service-cidr", "flannel-backend", "datastore-endpoint", "datastore-prefix"];
 
 /// Flags of `skiff cluster update`.
 #[derive(Args, Clone, Debug)]

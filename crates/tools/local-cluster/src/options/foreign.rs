@@ -14,15 +14,16 @@ use crate::{sudo, user_namespace};
 
 /// Added to a port that only root may listen on, which turns 80 into 8080 and 443 into 8443.
 const UNPRIVILEGED_OFFSET: u16 = 8000;
+/// What every node has of this machine without a volume.
+const INHERITED: [&str; 2] = ["/dev", "/sys"];
 const REGISTRY_HINT: &str = "use --registry, or a registries.yaml for mirrors";
 /// Advice for a field without effect, by the end of its path.
-const HINTS: [(&str, &str); 11] = [
+const HINTS: [(&str, &str); 10] = [
     ("create.name", "push and run images as localhost:PORT/NAME"),
     ("image", "nodes run this version of Skiff"),
     ("containerdConfigPatches", REGISTRY_HINT),
     ("config", REGISTRY_HINT),
     ("use", REGISTRY_HINT),
-    ("disableDefaultCNI", "Skiff's pod network runs, and enforces NetworkPolicies"),
     ("ipFamily", "local clusters have only IPv4"),
     ("env", "nodes get the environment of `skiff cluster create` and `start`"),
     ("files", "use --volume, or `kubectl apply` for manifests"),
@@ -177,6 +178,15 @@ impl ConfigFile {
 
     /// As in both tools, a relative path starts at the working directory.
     pub(super) fn add_volume(&mut self, path: &str, text: &str, node: Option<usize>) -> Result<()> {
+        // Docker hides these from a node, and Skiff does not.
+        let mut parts = text.split(':').map(Path::new);
+        if let (Some(source), Some(target)) = (parts.next(), parts.next())
+            && source == target
+            && INHERITED.iter().any(|inherited| source == Path::new(inherited))
+        {
+            return Ok(());
+        }
+
         let volume = Volume::parse_allowing_missing(text, Path::new("")).context(path.to_owned())?;
         if !volume.source.exists() {
             self.warnings.push(format!(

@@ -12,7 +12,7 @@ use super::{ConfigFile, check_size};
 
 const DEFAULT_REGISTRY_PORT: Option<NonZeroU16> = NonZeroU16::new(5000);
 /// Flags of k3s for what a local cluster decides itself.
-const FIXED_FLAGS: [&str; 4] = ["cluster-init", "flannel-backend", "node-name", "snapshotter"];
+const FIXED_FLAGS: [&str; 3] = ["cluster-init", "node-name", "snapshotter"];
 
 /// The indexes of the nodes.
 struct Roles {
@@ -123,6 +123,11 @@ fn add_flag(
     let name = flag.split('=').next().unwrap_or_default();
     if nodes.is_empty() || FIXED_FLAGS.contains(&name) {
         file.warnings.push(format!("{} (--{name}) has no effect", field.path));
+        return Ok(());
+    }
+
+    if name == "flannel-backend" {
+        file.network_args.push(flag);
         return Ok(());
     }
 

@@ -7,6 +7,7 @@ use api_machinery::decode::yaml;
 
 use super::foreign::Field;
 use super::{ConfigFile, check_size};
+use crate::layout::NO_POD_NETWORK;
 
 /// kubeadm's name of each component, and the flag of `skiff server` for its flags.
 const COMPONENTS: [(&str, &str); 3] = [
@@ -15,19 +16,15 @@ const COMPONENTS: [(&str, &str); 3] = [
     ("scheduler", "kube-scheduler-arg"),
 ];
 
+/// The keys that kubeadm creates for service accounts. Files repeat them to set an issuer, and Skiff has its own.
+const KUBEADM_KEYS: [&str; 2] = ["/etc/kubernetes/pki/sa.key", "/etc/kubernetes/pki/sa.pub"];
+
 pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     file.settings.name = root.take("name").text()?;
     translate_networking(root.take("networking"), file)?;
 
-    let gates = root.take("featureGates").assignments()?.join(",");
-    if !gates.is_empty() {
-        file.settings.server_args.extend(COMPONENTS.map(|(_, flag)| format!("{flag}=feature-gates={gates}")));
-        file.settings.kubelet_args.push(format!("feature-gates={gates}"));
-    }
-    let apis = root.take("runtimeConfig").assignments()?.join(",");
-    if !apis.is_empty() {
-        file.settings.server_args.push(format!("kube-apiserver-arg=runtime-config={apis}"));
-    }
+    translate_gates(root.take("featureGates"), file)?;
+    translate_apis(root.take("runtimeConfig"), file)?;
 
     // Skiff's first nodes are its servers.
     let mut servers = Vec::new();
@@ -56,6 +53,42 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     Ok(())
 }
 
+/// A file is written for the version of its node image, so a gate that Skiff would refuse only gets a warning.
+fn translate_gates(gates: Field, file: &mut ConfigFile) -> Result<()> {
+    let mut kept = Vec::new();
+    for gate in gates.assignments()? {
+        let (name, value) = gate.split_once('=').unwrap_or((&gate, ""));
+        match value.parse().map(|is_enabled| field_support::flags::gates::check(name, is_enabled)) {
+            Ok(Err(error)) => file.warnings.push(format!("featureGates.{name} has no effect: {error}")),
+            _ => kept.push(gate),
+        }
+    }
+
+    if !kept.is_empty() {
+        let gates = kept.join(",");
+        file.settings.server_args.extend(COMPONENTS.map(|(_, flag)| format!("{flag}=feature-gates={gates}")));
+        file.settings.kubelet_args.push(format!("feature-gates={gates}"));
+    }
+    Ok(())
+}
+
+fn translate_apis(apis: Field, file: &mut ConfigFile) -> Result<()> {
+    let mut kept = Vec::new();
+    for api in apis.assignments()? {
+        match api.strip_suffix("=true").filter(|name| name.contains("alpha")) {
+            Some(name) => {
+                file.warnings.push(format!("runtimeConfig.{name} has no effect: no alpha API is served"))
+            }
+            None => kept.push(api),
+        }
+    }
+
+    if !kept.is_empty() {
+        file.settings.server_args.push(format!("kube-apiserver-arg=runtime-config={}", kept.join(",")));
+    }
+    Ok(())
+}
+
 fn translate_networking(mut networking: Field, file: &mut ConfigFile) -> Result<()> {
     file.set_api_address(&networking.take("apiServerAddress"), &networking.take("apiServerPort"))?;
     for (key, flag) in [("podSubnet", "cluster-cidr"), ("serviceSubnet", "service-cidr")] {
@@ -70,7 +103,13 @@ fn translate_networking(mut networking: Field, file: &mut ConfigFile) -> Result<
     }
 
     networking.accept("ipFamily", "ipv4");
-    networking.accept("disableDefaultCNI", false);
+    if networking.take("disableDefaultCNI").parse()? == Some(true) {
+        file.network_args.push(NO_POD_NETWORK.to_owned());
+    }
+    if networking.value["kubeProxyMode"] == "none" {
+        networking.take("kubeProxyMode");
+        file.network_args.push("disable-kube-proxy".to_owned());
+    }
     networking.accept("kubeProxyMode", "nftables");
     file.report_unused(networking);
     Ok(())
@@ -155,10 +194,10 @@ fn translate_patch(text: Field, nodes: Range<usize>, file: &mut ConfigFile) -> R
 fn translate_component_flags(patch: &mut Field, file: &mut ConfigFile) -> Result<()> {
     for (component, flag) in COMPONENTS {
         for argument in patch.take(&format!("{component}.extraArgs")).assignments()? {
-            // Monitoring set-ups have it, but these components share the server's process.
-            if argument.starts_with("bind-address=") {
-                file.warnings
-                    .push(format!("{}.{component}.extraArgs.bind-address has no effect", patch.path));
+            let (name, value) = argument.split_once('=').unwrap_or((&argument, ""));
+            // Monitoring set-ups have the first, but these components share the server's process.
+            if name == "bind-address" || KUBEADM_KEYS.contains(&value) {
+                file.warnings.push(format!("{}.{component}.extraArgs.{name} has no effect", patch.path));
             } else {
                 file.settings.server_args.push(format!("{flag}={argument}"));
             }
@@ -213,5 +252,28 @@ nodes:
                 "nodes[0].image has no effect: nodes run this version of Skiff"
             ]
         );
+    }
+
+    #[test]
+    fn what_concerns_docker_kubeadm_or_another_version_does_not_stop_the_cluster() {
+        let file = ConfigFile::parse(
+            r#"
+kind: Cluster
+apiVersion: kind.x-k8s.io/v1alpha4
+featureGates: {EndpointSlice: true}
+runtimeConfig: {admissionregistration.k8s.io/v1alpha1: true, admissionregistration.k8s.io/v1beta1: true}
+kubeadmConfigPatches:
+- "{kind: ClusterConfiguration, apiServer: {extraArgs: {service-account-signing-key-file: /etc/kubernetes/pki/sa.key}}}"
+nodes: [{extraMounts: [{hostPath: /dev, containerPath: /dev}]}]
+"#,
+        )
+        .expect("valid");
+
+        assert_eq!(
+            file.settings.server_args,
+            ["kube-apiserver-arg=runtime-config=admissionregistration.k8s.io/v1beta1=true"]
+        );
+        assert!(file.volumes.is_empty());
+        assert_eq!(file.warnings.len(), 3, "{:?}", file.warnings);
     }
 }

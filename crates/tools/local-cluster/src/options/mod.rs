@@ -18,7 +18,7 @@ use offload::PathExt;
 use pod_network::options::PodNetwork;
 use serde::Deserialize;
 
-use crate::layout::{self, Description, FORMAT, MAX_NODES, NodeArgument};
+use crate::layout::{self, Description, FORMAT, MAX_NODES, NO_POD_NETWORK, NodeArgument};
 use crate::mappings::{MAX_PORTS, PublishedPort, Volume, parse_listen_address, resolve_path};
 use crate::progress;
 use crate::subnet::Subnet;
@@ -51,6 +51,9 @@ pub struct CreateFlags {
     /// Check the settings and this machine, print the settings, and create nothing
     #[arg(long)]
     pub dry_run: bool,
+    /// Keep a cluster that fails to start, for export-logs
+    #[arg(long)]
+    pub retain: bool,
     /// Seconds to wait for all nodes to be ready
     #[arg(long, default_value_t = 120)]
     pub timeout: u64,
@@ -96,7 +99,7 @@ struct Settings {
     /// Container runtime of the nodes; root's default is containerd if that is installed with runc and the CNI plugins
     #[arg(long, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME", value_parser = RUNTIMES)]
     container_runtime: Option<String>,
-    /// Pod network backend: vxlan (the default), direct or auto
+    /// Pod network backend: vxlan (the default), direct, auto, or none for a CNI plugin that you install
     #[arg(long)]
     pod_network: Option<String>,
     /// IPv4 network of the nodes and load balancers; defaults to 172.30.0.0/24
@@ -143,6 +146,8 @@ pub struct ConfigFile {
     ports: Vec<PublishedPort>,
     volumes: Vec<Volume>,
     node_args: Vec<NodeArgument>,
+    /// The servers' flags for the pod network of another tool's file. Releases before 0.5 dropped these.
+    network_args: Vec<String>,
     /// What has no effect, or another one than in the tool that the file is for.
     warnings: Vec<String>,
 }
@@ -178,12 +183,27 @@ impl ConfigFile {
         settings.subnet.get_or_insert(existing.subnet.to_string());
         settings.container_runtime = settings.container_runtime.take().or(existing.container_runtime.clone());
         let has_pod_network = settings.pod_network.is_some();
+        self.keep_flannel_backend(existing);
 
         let mut plan = self.merge(Settings::default(), existing.internet)?;
         if !has_pod_network {
             plan.description.pod_network = existing.pod_network;
         }
         Ok(plan)
+    }
+
+    fn keep_flannel_backend(&mut self, existing: &Description) {
+        let is_backend = |flag: &String| flag.starts_with("flannel-backend=");
+        if existing.flannel_backend().is_none() && !self.network_args.is_empty() {
+            self.warnings
+                .push("the file's pod network has no effect: only a new cluster can have another".to_owned());
+            self.network_args.clear();
+        }
+
+        let is_given = self.settings.server_args.iter().chain(&self.network_args).any(is_backend);
+        if !is_given && self.settings.pod_network.is_none() {
+            self.network_args.extend(existing.server_args.iter().filter(|flag| is_backend(flag)).cloned());
+        }
     }
 
     /// Merges the flags with the file, and prints the warnings.
@@ -202,9 +222,13 @@ impl ConfigFile {
         if let Some(runtime) = container_runtime.as_deref() {
             ensure!(RUNTIMES.contains(&runtime), "invalid runtime {runtime:?}: use builtin or containerd");
         }
-        let backend = flags.pod_network.or(file.pod_network).unwrap_or_else(|| "vxlan".to_owned());
-        let Ok(pod_network) = PodNetwork::from_str(&backend, false) else {
-            bail!("invalid pod network {backend:?}: use vxlan, direct or auto");
+        let mut server_args = merge_arguments(&file.server_args, &flags.server_args)?;
+        let pod_network = match flags.pod_network.or(file.pod_network) {
+            Some(backend) => choose_pod_network(&backend, &mut server_args)?,
+            None => {
+                add_missing(&mut server_args, self.network_args);
+                PodNetwork::Vxlan
+            }
         };
 
         for text in file.ports.iter().chain(&flags.ports) {
@@ -230,7 +254,7 @@ impl ConfigFile {
             ports: self.ports,
             volumes: self.volumes,
             registry_port: flags.registry.or(file.registry).map(NonZeroU16::get),
-            server_args: merge_arguments(&file.server_args, &flags.server_args)?,
+            server_args,
             agent_args: merge_arguments(&file.agent_args, &flags.agent_args)?,
             kubelet_args: merge_arguments(&file.kubelet_args, &flags.kubelet_args)?,
             node_args: self.node_args,
@@ -247,6 +271,33 @@ impl ConfigFile {
         });
         let images = file_images.chain(flags.images).collect();
         Ok(Plan { description, images })
+    }
+}
+
+/// `none` becomes the servers' flag, so the record of a cluster needs no new format for it.
+fn choose_pod_network(backend: &str, server_args: &mut Vec<String>) -> Result<PodNetwork> {
+    let is_contradicted = |flag: &&String| {
+        flag.starts_with("flannel-backend=") && (backend != "none" || *flag != NO_POD_NETWORK)
+    };
+    if let Some(flag) = server_args.iter().find(is_contradicted) {
+        bail!("the pod network {backend:?} contradicts the servers' flag {flag:?}; give only one of them");
+    }
+
+    if backend == "none" {
+        add_missing(server_args, vec![NO_POD_NETWORK.to_owned()]);
+        return Ok(PodNetwork::Vxlan);
+    }
+    PodNetwork::from_str(backend, false)
+        .ok()
+        .with_context(|| format!("invalid pod network {backend:?}: use vxlan, direct, auto or none"))
+}
+
+/// Adds the flags whose names are not there yet.
+fn add_missing(flags: &mut Vec<String>, more: Vec<String>) {
+    for flag in more {
+        if !flags.iter().any(|given| given.split('=').next() == flag.split('=').next()) {
+            flags.push(flag);
+        }
     }
 }
 
@@ -352,6 +403,42 @@ mod tests {
         assert!(!merged.description.internet);
         assert!(plan(file, "--internet").expect("valid").description.internet);
         assert!(plan("", "").expect("valid").description.internet);
+    }
+
+    const KIND_WITHOUT_CNI: &str = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, networking: {disableDefaultCNI: true, kubeProxyMode: none}}";
+
+    #[test]
+    fn each_tool_can_ask_for_no_pod_network() {
+        let k3d = "{kind: Simple, apiVersion: k3d.io/v1alpha5, options: {k3s: {extraArgs: [{arg: --flannel-backend=none}]}}}";
+        for (file, flags) in [
+            (KIND_WITHOUT_CNI, ""),
+            (k3d, ""),
+            ("podNetwork: none", ""),
+            ("", "--pod-network none"),
+            ("", "--server-arg flannel-backend=none"),
+        ] {
+            assert!(!plan(file, flags).expect("valid").description.has_pod_network(), "{file} {flags}");
+        }
+
+        assert!(plan(KIND_WITHOUT_CNI, "--pod-network direct").expect("valid").description.has_pod_network());
+        assert!(plan("", "--pod-network direct --server-arg flannel-backend=none").is_err());
+    }
+
+    #[test]
+    fn a_file_does_not_change_the_pod_network_of_an_existing_cluster() {
+        let update = |flags: &str, file: &str| {
+            let existing = plan("", flags).expect("valid").description;
+            ConfigFile::parse(file)
+                .expect("valid")
+                .plan_for(&existing)
+                .expect("a plan")
+                .description
+                .server_args
+        };
+
+        assert!(update("", KIND_WITHOUT_CNI).is_empty());
+        assert_eq!(update("--pod-network none", "ports: [80]"), [NO_POD_NETWORK]);
+        assert_eq!(update("--pod-network none", KIND_WITHOUT_CNI), [NO_POD_NETWORK, "disable-kube-proxy"]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use offload::PathExt;
 
 use crate::create::CheckNodeCommand;
+use crate::export::{self, ExportFlags};
 use crate::layout::{self, DEFAULT_NAME, Layout};
 use crate::load::{self, Archive};
 use crate::options::CreateFlags;
@@ -79,6 +80,8 @@ enum ClusterCommand {
     },
     /// Print the cluster's admin kubeconfig
     Kubeconfig,
+    /// Copy the logs of the nodes and containers, and the state of the pods, to a directory, without the values of Secrets
+    ExportLogs(ExportFlags),
     /// Run a command on a node
     Exec {
         /// Node name
@@ -256,12 +259,16 @@ fn run_on_cluster(layout: &Layout, command: ClusterCommand) -> Result<()> {
         _ => {}
     }
 
-    // Failures may be injected at any time. Other commands take turns, or two could each create a user namespace.
-    let injects_failure = matches!(
+    // Failures may be injected, and logs exported, at any time. Other commands take turns, or two could each create a user
+    // namespace.
+    let may_interrupt = matches!(
         command,
-        ClusterCommand::Kill(_) | ClusterCommand::Partition { .. } | ClusterCommand::Heal(_)
+        ClusterCommand::ExportLogs(_)
+            | ClusterCommand::Kill(_)
+            | ClusterCommand::Partition { .. }
+            | ClusterCommand::Heal(_)
     );
-    let _lock = if injects_failure { None } else { Some(layout.lock()?) };
+    let _lock = if may_interrupt { None } else { Some(layout.lock()?) };
     user_namespace::enter(layout)?;
     process::block_on(change_cluster(layout, command, archives))
 }
@@ -276,6 +283,7 @@ async fn change_cluster(layout: &Layout, command: ClusterCommand, archives: Vec<
         ClusterCommand::Network { access } => set_network(layout, access == Some(Access::On)).await?,
         ClusterCommand::AddNode => membership::add_node(layout).await?,
         ClusterCommand::RemoveNode { node } => membership::remove_node(layout, &node).await?,
+        ClusterCommand::ExportLogs(flags) => export::run(layout, flags).await?,
         ClusterCommand::Images => images::list(layout).await?,
         ClusterCommand::RemoveImage { images, .. } => images::remove(layout, &images).await?,
         ClusterCommand::Stop { chosen, grace_period } => {

@@ -15,8 +15,8 @@ use crate::process::{self, Interruption};
 use crate::readiness::{wait_until_ready, while_running};
 use crate::switch_process::HostListeners;
 use crate::{
-    context, images, kubeconfig, mappings, membership, nodes, progress, registry, remove, requirements, sudo,
-    switch, user_namespace,
+    context, dev_tools, images, kubeconfig, mappings, membership, nodes, progress, registry, remove,
+    requirements, sudo, switch, user_namespace,
 };
 
 /// Validates `server` or `agent` and its flags, as a start does. The binary provides this, since it defines the flags.
@@ -124,6 +124,13 @@ async fn create_or_roll_back(
     };
 
     if let Err(error) = interruption.guard(creation).await {
+        if flags.retain {
+            eprintln!(
+                "keeping {layout} for `skiff cluster export-logs`; remove it with `skiff cluster delete {}`",
+                layout.name
+            );
+            return Err(error);
+        }
         eprintln!("removing the partially created cluster {:?}", layout.name);
         remove::remove(layout).await.with_context(|| format!("{error:#}; cleanup also failed"))?;
         return Err(error);
@@ -248,6 +255,7 @@ fn print_summary(layout: &Layout, description: &Description, context: Option<Str
         lines.push(format!("it belongs to root; for kubectl, save the output of `sudo skiff cluster kubeconfig --name {name}`"));
     } else if let Some(context) = context {
         lines.push(format!("kubectl's current context is now {context:?}"));
+        lines.extend(dev_tools::advice(layout, description, &context));
     }
     lines.push(format!(
         "run `skiff cluster kubectl --name {name} get nodes`, or set KUBECONFIG={}",

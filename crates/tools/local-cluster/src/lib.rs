@@ -11,6 +11,8 @@ extern crate printing;
 // Commands.
 pub mod commands;
 mod create;
+mod dev_tools;
+mod export;
 mod images;
 mod load;
 mod logs;

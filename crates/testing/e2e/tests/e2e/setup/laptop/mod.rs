@@ -27,6 +27,11 @@ fn a_cluster_from_kinds_file_is_changed_and_stopped_without_losing_data() {
 }
 
 #[test]
+fn the_github_action_creates_a_cluster_for_a_cni_plugin_whose_logs_are_exported() {
+    run_scenario("ci");
+}
+
+#[test]
 fn network_access_is_switched_on_and_off() {
     run_scenario("network");
 }

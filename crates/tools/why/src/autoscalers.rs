@@ -3,9 +3,10 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::conditions::failing_condition;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
+use crate::similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
-use crate::{generic, similar};
 
 /// The first metrics of a pod take about this long.
 const FIRST_METRICS_SECONDS: i64 = 90;
@@ -23,7 +24,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, autoscaler: &Value) -> Diagnosis {
     // Its conditions are current; its warnings from before the first metrics are not.
     for condition in autoscaler.array_at("/status/conditions").iter().take(MAX_PARTS) {
         let is_early = snapshot.seconds_since(&condition["lastTransitionTime"]) < FIRST_METRICS_SECONDS;
-        causes.extend(match (condition.str_field("reason"), generic::failing_condition(condition)) {
+        causes.extend(match (condition.str_field("reason"), failing_condition(condition)) {
             ("TooManyReplicas", _) => {
                 let maximum = &autoscaler["spec"]["maxReplicas"];
                 Some(Cause::new(text!("it needs more than its maxReplicas of {}", maximum)).note())

@@ -5,9 +5,9 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
+use crate::conditions::failing_condition;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
-use crate::generic::failing_condition;
 use crate::ingresses::{self, Backend};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sources::{self, Kind, SECRET, SERVICE};

@@ -24,6 +24,7 @@ extern crate printing;
 #[macro_use]
 mod text;
 
+mod add_ons;
 mod addresses;
 mod admission;
 mod advice;
@@ -31,6 +32,7 @@ mod autoscalers;
 mod changes;
 mod cluster;
 pub mod command;
+mod conditions;
 mod containers;
 mod deletion;
 mod dependencies;

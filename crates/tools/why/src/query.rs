@@ -36,12 +36,19 @@ const OPTIONAL: [BuiltInResource; 5] = [
     BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
 /// Listed for those who may read them, if they are installed. That is not usual enough to report a failure.
-const UNCOMMON: [BuiltInResource; 5] = [
+const UNCOMMON: [BuiltInResource; 12] = [
     BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmcharts" },
     BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmchartconfigs" },
     BuiltInResource { prefix: "apis/rbac.authorization.k8s.io/v1", plural: "rolebindings" },
     BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "gateways" },
     BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "httproutes" },
+    BuiltInResource { prefix: "apis/cilium.io/v2", plural: "ciliumnetworkpolicies" },
+    BuiltInResource { prefix: "apis/external-secrets.io/v1", plural: "externalsecrets" },
+    BuiltInResource { prefix: "apis/helm.toolkit.fluxcd.io/v2", plural: "helmreleases" },
+    BuiltInResource { prefix: "apis/kustomize.toolkit.fluxcd.io/v1", plural: "kustomizations" },
+    BuiltInResource { prefix: "apis/longhorn.io/v1beta2", plural: "volumes" },
+    BuiltInResource { prefix: "apis/snapshot.storage.k8s.io/v1", plural: "volumesnapshots" },
+    BuiltInResource { prefix: "apis/upgrade.cattle.io/v1", plural: "plans" },
 ];
 /// Listed with all namespaces.
 const CLUSTER_SCOPED: [BuiltInResource; 4] = [

@@ -1,5 +1,6 @@
 //! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
+mod add_ons;
 mod chains;
 mod devices;
 mod harm;

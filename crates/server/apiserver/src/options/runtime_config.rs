@@ -7,7 +7,8 @@ use api_machinery::resource::Resource;
 
 /// Whether a key selects a resource. As upstream, a key of higher rank wins wherever it stands.
 fn rank_for(key: &[&str], resource: &Resource) -> Option<u8> {
-    let is_stable = !resource.version.contains("beta");
+    // Upstream serves the metrics by aggregation, which this flag does not reach.
+    let is_stable = !resource.version.contains("beta") || resource.group == "metrics.k8s.io";
     let is_version = |group: &str, version: &str| resource.group == group && resource.version == version;
     match *key {
         ["api", "all"] => Some(0),

@@ -12,6 +12,10 @@ pub const TABLE: &str = "skiff-dns";
 pub const FIRST_PORT: u16 = 10053;
 pub const LAST_PORT: u16 = 10062;
 
+/// A query that Cilium hands to its DNS proxy has this mark, with the proxy's port in the upper half. The proxy forwards it to
+/// the port that it finds in the packet, and replies from that port.
+const FOR_CILIUMS_PROXY: &str = "meta mark & 0xf00 == 0x200 meta mark & 0xffff0000 != 0";
+
 /// What happens to queries for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
@@ -35,7 +39,7 @@ impl Role {
 
 /// A script that sets the rules. Without `roles`, it keeps those of an earlier process.
 pub fn script(addresses: &[IpAddr], port: u16, roles: Option<&[Role]>) -> String {
-    let mut queries = Vec::new();
+    let mut queries = vec![format!("{FOR_CILIUMS_PROXY} return")];
     let mut responses = Vec::new();
     for address in addresses {
         let family = family(address);

@@ -36,6 +36,8 @@ pub struct Config {
     pub dns_service: bool,
     /// Whether a program other than Skiff, such as a CNI plugin, may enforce NetworkPolicies.
     pub external_network_policy: bool,
+    /// Whether a program other than Skiff, such as a CNI plugin, may implement Services.
+    pub external_service_proxy: bool,
     /// Annotations that `kube-system` gets only when it is created. They record the defaults of a new cluster.
     pub new_cluster_annotations: BTreeMap<String, String>,
     /// The limit on a request body, in bytes.
@@ -144,6 +146,7 @@ impl Default for Config {
             dns_addresses: vec![IpAddr::from([10, 43, 0, 10])],
             dns_service: true,
             external_network_policy: false,
+            external_service_proxy: false,
             new_cluster_annotations: BTreeMap::new(),
             max_body: 3 << 20,
             max_connections: 65_536,

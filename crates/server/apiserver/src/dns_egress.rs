@@ -1,4 +1,4 @@
-//! Warns about a NetworkPolicy that allows DNS only to the pods of kube-dns, where another program enforces policies.
+//! Warns about a NetworkPolicy, or one of Cilium's own policies, that allows DNS only to the pods of kube-dns, where another program enforces policies.
 //!
 //! The built-in DNS server is part of the node. Skiff's own enforcement treats it as such a pod, but a CNI plugin such as
 //! Calico finds no pod to match, and drops the queries.
@@ -30,16 +30,53 @@ pub struct DnsEgressCheck {
 impl DnsEgressCheck {
     /// The warning about the object of this request, if it needs one.
     pub async fn warning(&self, request: &AdmissionRequest<'_>) -> Result<Option<String>, ApiError> {
-        if request.resource.group != "networking.k8s.io" || request.resource.plural != "networkpolicies" {
-            return Ok(None);
-        }
         let Some(policy) = request.object.as_deref() else {
             return Ok(None);
         };
 
-        let dns_namespace = self.lookup.get("", "namespaces", "", DNS_NAMESPACE).await?;
-        Ok(dns_namespace.and_then(|namespace| check_policy(policy, &namespace, &self.addresses)))
+        match (&*request.resource.group, &*request.resource.plural) {
+            ("networking.k8s.io", "networkpolicies") => {
+                let dns_namespace = self.lookup.get("", "namespaces", "", DNS_NAMESPACE).await?;
+                Ok(dns_namespace.and_then(|namespace| check_policy(policy, &namespace, &self.addresses)))
+            }
+            ("cilium.io", "ciliumnetworkpolicies" | "ciliumclusterwidenetworkpolicies") => {
+                Ok(check_cilium_policy(policy, &self.addresses))
+            }
+            _ => Ok(None),
+        }
     }
+}
+
+fn host_block(address: IpAddr) -> String {
+    format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 })
+}
+
+/// Every example of Cilium's DNS policies selects the pods of kube-dns.
+fn check_cilium_policy(policy: &Value, addresses: &[IpAddr]) -> Option<String> {
+    let specs = [&policy["spec"]].into_iter().chain(policy.array_field("specs"));
+    let rules: Vec<&Value> = specs.flat_map(|spec| spec.array_field("egress")).collect();
+
+    // A label's key may begin with its source.
+    let selects_dns_pods = |selector: &Value| {
+        ["k8s-app", "k8s:k8s-app", "any:k8s-app"].iter().any(|key| selector["matchLabels"][key] == "kube-dns")
+    };
+    if !rules.iter().any(|rule| rule.array_field("toEndpoints").iter().any(selects_dns_pods)) {
+        return None;
+    }
+
+    let is_allowed =
+        |block: &String| rules.iter().any(|rule| rule.array_field("toCIDR").iter().any(|cidr| cidr == block));
+    let missing: Vec<String> =
+        addresses.iter().copied().map(host_block).filter(|block| !is_allowed(block)).collect();
+    if missing.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the cluster DNS is not a pod, so toEndpoints does not allow DNS; add a rule with the same toPorts and \
+         toCIDR: [{}], or install CoreDNS",
+        missing.join(", ")
+    ))
 }
 
 fn check_policy(policy: &Value, dns_namespace: &Value, addresses: &[IpAddr]) -> Option<String> {
@@ -55,8 +92,7 @@ fn check_policy(policy: &Value, dns_namespace: &Value, addresses: &[IpAddr]) -> 
     let mut missing_blocks = Vec::new();
     for address in addresses {
         if !rules.iter().any(|rule| allows_dns_address(rule, *address)) {
-            let prefix = if address.is_ipv4() { 32 } else { 128 };
-            missing_blocks.push(format!("{address}/{prefix}"));
+            missing_blocks.push(host_block(*address));
         }
     }
     if missing_blocks.is_empty() {
@@ -167,6 +203,17 @@ mod tests {
             assert_eq!(check("shop", "Egress", &rules, &["10.43.0.10"]).is_some(), warns, "{rules}");
             assert_eq!(check("shop", "Ingress", &rules, &["10.43.0.10"]), None, "{rules}");
         }
+    }
+
+    #[test]
+    fn a_policy_of_cilium_gets_a_warning_until_it_has_the_address() {
+        let pods = json!({"toEndpoints": [{"matchLabels": {"k8s:k8s-app": "kube-dns"}}]});
+        let check = |policy: Value| check_cilium_policy(&policy, &[IpAddr::from([10, 43, 0, 10])]);
+
+        assert!(check(json!({"spec": {"egress": [pods]}})).unwrap().contains("toCIDR: [10.43.0.10/32]"));
+        assert!(check(json!({"specs": [{"egress": [pods]}]})).is_some());
+        assert_eq!(check(json!({"spec": {"egress": [pods, {"toCIDR": ["10.43.0.10/32"]}]}})), None);
+        assert_eq!(check(json!({"spec": {"egress": [{"toEndpoints": [{}]}]}})), None);
     }
 
     #[test]

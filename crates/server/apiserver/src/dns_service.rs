@@ -15,6 +15,10 @@ pub(crate) const NAMESPACE: &str = "kube-system";
 /// The Service's name.
 pub(crate) const NAME: &str = "kube-dns";
 
+/// Service proxies leave a Service with this label alone.
+const PROXY_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+const PROXY_NAME: &str = "skiff-dns";
+
 /// The action that a starting server takes on the DNS Service.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Plan {
@@ -53,17 +57,43 @@ fn is_in_service_range(config: &Config, address: IpAddr) -> bool {
         || config.secondary_service_cidr.is_some_and(|range| range.contains(address))
 }
 
-/// Whether the Service is as a server created it, and so not that of another DNS server.
-fn is_unchanged(service: &Value, slices: &[&Value]) -> bool {
-    let is_empty = |map: &Value| map.as_object().is_none_or(serde_json::Map::is_empty);
+/// The merge patch that adds or removes the label which keeps another program's service proxy away, if one is needed.
+///
+/// Such a proxy rejects the connections to a Service without endpoints; Cilium does even beside kube-proxy. Once another DNS
+/// server is behind the Service, every proxy has to serve it.
+pub(crate) fn proxy_label_patch(has_other_proxy: bool, service: &Value, slices: &[&Value]) -> Option<Value> {
+    let is_wanted = has_other_proxy && !has_backends(service, slices);
+    let value = match meta::label(service, PROXY_LABEL) {
+        None if is_wanted => json!(PROXY_NAME),
+        Some(PROXY_NAME) if !is_wanted => Value::Null,
+        _ => return None,
+    };
+
+    let version = &service["metadata"]["resourceVersion"];
+    Some(json!({"metadata": {"resourceVersion": version, "labels": {PROXY_LABEL: value}}}))
+}
+
+fn is_empty(map: &Value) -> bool {
+    map.as_object().is_none_or(serde_json::Map::is_empty)
+}
+
+fn has_backends(service: &Value, slices: &[&Value]) -> bool {
     let has_slice = slices.iter().any(|slice| {
         meta::namespace(slice) == NAMESPACE
             && slice["metadata"]["labels"]["kubernetes.io/service-name"] == NAME
     });
-    service["metadata"]["labels"] == labels()
+    has_slice || !is_empty(&service["spec"]["selector"])
+}
+
+/// Whether the Service is as a server created it, and so not that of another DNS server.
+fn is_unchanged(service: &Value, slices: &[&Value]) -> bool {
+    let mut own_labels = labels();
+    if meta::label(service, PROXY_LABEL) == Some(PROXY_NAME) {
+        own_labels[PROXY_LABEL] = json!(PROXY_NAME);
+    }
+    service["metadata"]["labels"] == own_labels
         && is_empty(&service["metadata"]["annotations"])
-        && is_empty(&service["spec"]["selector"])
-        && !has_slice
+        && !has_backends(service, slices)
 }
 
 fn cluster_ips(service: &Value) -> Vec<IpAddr> {
@@ -117,5 +147,9 @@ mod tests {
         let slice =
             json!({"metadata": {"namespace": NAMESPACE, "labels": {"kubernetes.io/service-name": NAME}}});
         assert!(!plan(&disabled, &[&ours], &[&slice]).delete);
+
+        let mut labelled = ours.clone();
+        labelled["metadata"]["labels"][PROXY_LABEL] = json!(PROXY_NAME);
+        assert!(plan(&disabled, &[&labelled], &[]).delete);
     }
 }

@@ -24,7 +24,7 @@ use crate::computed::{ComponentStatuses, ComputedResources, Explanations, Resour
 use crate::config::Config;
 use crate::controllers::endpoint_reconciler::EndpointReconciler;
 use crate::controllers::{
-    cluster_authentication, crd, event_ttl, legacy_token_tracking, priority_and_fairness,
+    cluster_authentication, crd, dns_proxy_label, event_ttl, legacy_token_tracking, priority_and_fairness,
 };
 use crate::conversion::Converter;
 use crate::dns_egress::DnsEgressCheck;
@@ -155,6 +155,10 @@ impl ApiServer {
             config.authentication.clone(),
             config.authentication_updates.clone(),
         ));
+        if !config.dns_addresses.is_empty() {
+            let has_other_proxy = config.dns_service && config.external_service_proxy;
+            lifecycle.spawn_until_shutdown(dns_proxy_label::run(context.clone(), has_other_proxy));
+        }
         lifecycle.spawn_until_shutdown(legacy_token_tracking::run(context, gate.clone()));
 
         Ok(())

@@ -549,6 +549,7 @@ fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserve
         dns_addresses: node.addressing.cluster_dns(),
         dns_service: !flags.packaged.is_disabled("coredns"),
         external_network_policy: node.network_policy.disable_network_policy || node.backend.mode().is_none(),
+        external_service_proxy: node.disable_kube_proxy || node.backend.mode().is_none(),
         new_cluster_annotations: [(annotation.into(), value.into())].into(),
         shared_store: is_store_shared,
         history: flags.history.recorder(&node.data_dir, is_store_shared),

@@ -17,7 +17,15 @@ use crate::snapshot::{ClusterSnapshot, decode_as};
 use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
 use crate::text::Text;
-use crate::{gateways, ingresses, pruning, rules};
+use crate::unseen::Unseen;
+use crate::{gateways, ingresses, pruning, reader, rules};
+
+const FOREIGN_POLICIES: [(&str, &str); 4] = [
+    ("Cilium", "cilium.io/v2/ciliumnetworkpolicies"),
+    ("Cilium", "cilium.io/v2/ciliumclusterwidenetworkpolicies"),
+    ("Calico", "crd.projectcalico.org/v1/networkpolicies"),
+    ("Calico", "crd.projectcalico.org/v1/globalnetworkpolicies"),
+];
 
 /// The value of `--to`.
 enum Target {
@@ -101,7 +109,9 @@ pub async fn explain_connection(
     };
 
     let mut route = Route::default();
-    let unseen = follower.evaluate(&mut || route = follow_connection(&near, &far, &source, &target)).await;
+    let mut unseen =
+        follower.evaluate(&mut || route = follow_connection(&near, &far, &source, &target)).await;
+    unseen.extend(find_foreign_policies(client).await);
     let mut causes = route.obstacles.into_iter().map(Cause::required).collect();
     pruning::prune(&mut causes);
     let mut explanation =
@@ -121,6 +131,24 @@ pub async fn explain_connection(
     explanation.state = text!("{} {}", Text::from(verdict), to);
     explanation.steps = route.steps;
     Ok(explanation)
+}
+
+/// Says so if a CNI plugin's own policies may be in the way. Without the plugin, most users may not ask.
+async fn find_foreign_policies(client: &Client) -> Option<Unseen> {
+    for (plugin, path) in FOREIGN_POLICIES {
+        match reader::read_items(client, &format!("/apis/{path}?limit=1")).await {
+            Ok(policies) if policies.is_empty() => {}
+            Ok(_) => {
+                return Some(Unseen::because(
+                    text!("{}'s own policies", plugin),
+                    "only NetworkPolicies are evaluated",
+                ));
+            }
+            Err(error) if error.is_not_found() || error.is_forbidden() => {}
+            Err(error) => return Some(Unseen::failed(text!("{}'s own policies", plugin), &error)),
+        }
+    }
+    None
 }
 
 /// The pod that stands for an object: a ready one, or else any that has an address.

@@ -21,6 +21,17 @@ for _ in range(30000):
     time.sleep(0.02)
 "#;
 
+/// Stands in for Cilium's DNS proxy, which must see the port that the client used.
+const PROXY: &str = r#"
+import socket
+proxy, client = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
+proxy.bind(("10.43.0.10", 53))
+proxy.settimeout(30)
+client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 40000 << 16 | 0x200)
+client.sendto(b"marked", ("10.43.0.10", 53))
+print(proxy.recv(512).decode())
+"#;
+
 fn wait_until_a_new_name_resolves(cluster: &Cluster, name: &str) {
     cluster.kubectl(&format!("create service clusterip {name} --tcp 80"));
     let query = format!("busybox nslookup -type=a {name}.default.svc.cluster.local 10.43.0.10");
@@ -31,6 +42,8 @@ fn wait_until_a_new_name_resolves(cluster: &Cluster, name: &str) {
 fn no_query_fails_while_the_agent_is_frozen_restarted_or_upgraded() {
     let mut cluster = Cluster::start("dns-daemon", Form::Server);
     wait_until_a_new_name_resolves(&cluster, "first");
+    assert_eq!(cluster.inside(&format!("python3 -c '{PROXY}'")), "marked");
+
     cluster.start_program("queries.log", &format!("exec python3 -u -c '{CLIENT}'"));
     let log = cluster.state().join("queries.log");
     let outcomes = || std::fs::read_to_string(&log).expect("a log");

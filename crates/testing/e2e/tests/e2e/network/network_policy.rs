@@ -131,6 +131,25 @@ fn selecting_dns_pods_gets_a_warning_where_another_plugin_enforces_policies() {
     }
 }
 
+#[test]
+fn another_plugins_proxy_gets_the_dns_service_only_once_it_has_pods() {
+    let cluster = Cluster::machine("dns-proxy-label", Form::Server);
+    let arguments = format!("{} --disable-agent --flannel-backend=none", cluster.server_arguments());
+    cluster.start_skiff("server.log", &arguments);
+    cluster.wait_for_server();
+
+    let (service, label) =
+        ("service -n kube-system kube-dns", r".metadata.labels.service\.kubernetes\.io/service-proxy-name");
+    cluster.wait_for(60, service, label, |name| name == "skiff-dns");
+
+    cluster.kubectl(&format!(
+        r#"patch {service} --patch '{{"spec": {{"selector": {{"k8s-app": "kube-dns"}}}}}}'"#
+    ));
+    until(60, "the label is removed", || {
+        cluster.kubectl(&format!("get {service} -o jsonpath='{{{label}}}'")).is_empty()
+    });
+}
+
 /// The rules know a static pod only by its mirror pod, which has another UID.
 fn a_static_pod_starts(cluster: &Cluster) {
     let container = json!({"name": "main", "image": "skiff.local/busybox:1.35", "command": ["sleep", "999"]});

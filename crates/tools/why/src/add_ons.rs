@@ -108,7 +108,12 @@ fn flux(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Cause> {
     let dependencies = spec.array_field("dependsOn").iter().take(MAX_PARTS);
     causes.extend(dependencies.filter_map(|other| follow(object, other, object.str_field("kind"), group)));
     causes.extend(applied_workloads(snapshot, object));
-    causes
+
+    // Flux says Unknown for as long as it waits, which may be many minutes at each attempt.
+    match condition(object, "Ready", "Unknown") {
+        Some(message) => vec![Cause::step(text!("Flux is reconciling it: {}", Quoted::new(message)), causes)],
+        None => causes,
+    }
 }
 
 /// The workloads and releases for whose health Flux may be waiting.

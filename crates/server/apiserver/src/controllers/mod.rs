@@ -5,7 +5,7 @@
 pub mod cluster_authentication;
 pub mod crd;
 pub mod dns_proxy_label;
-pub(crate) mod endpoint_reconciler;
+pub mod endpoint_reconciler;
 pub mod event_ttl;
 pub mod legacy_token_tracking;
 pub mod priority_and_fairness;

@@ -35,6 +35,7 @@ const PROGRAMS: &[&str] = &[
     "flock",
     "ip",
     "iptables",
+    "iptables-nft",
     "iptables-restore",
     "iptables-save",
     "kmod",

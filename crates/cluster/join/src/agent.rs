@@ -169,20 +169,16 @@ pub async fn join(
     };
     let identity = pair.identity()?;
     let known_servers = KnownServers::load(&node.data_dir);
-    let client = connect(server, authority.as_bytes(), &known_servers, identity.clone(), Component::Kubelet)?;
+    let connect_as =
+        |identity, component| connect(server, authority.as_bytes(), &known_servers, identity, component);
+    let client = connect_as(identity.clone(), Component::Kubelet)?;
 
     let network_path = directory.join("network.pem");
     let Some(network_pair) = network_certificate(&client, &name, &network_path, base).await? else {
         return Ok(None);
     };
     let network_identity = network_pair.identity()?;
-    let network = connect(
-        server,
-        authority.as_bytes(),
-        &known_servers,
-        network_identity.clone(),
-        Component::KubeProxy,
-    )?;
+    let network = connect_as(network_identity.clone(), Component::KubeProxy)?;
     let used_servers = Servers::new(server, known_servers.failover.clone())?;
     let servers = known_servers.start(base.context(network.clone()));
 

@@ -5,11 +5,10 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::conditions::{condition_cause, failing_condition};
+use crate::conditions::{condition, condition_cause, failing_condition};
 use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::text::Quoted;
-use crate::workloads::condition;
 
 const CILIUM: &str = "cilium.io";
 const EXTERNAL_SECRETS: &str = "external-secrets.io";

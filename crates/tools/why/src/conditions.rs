@@ -36,3 +36,12 @@ pub fn condition_cause(condition: &Value) -> Cause {
     details.retain(|detail| !detail.is_empty());
     Cause::new(text!("its condition {} is {}: {}", kind, status, Quoted::new(&details.join(": "))))
 }
+
+/// The message of a condition that has this status.
+pub fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a str> {
+    let found = object
+        .array_at("/status/conditions")
+        .iter()
+        .find(|one| one["type"] == kind && one["status"] == status)?;
+    Some(found.str_field("message"))
+}

@@ -7,13 +7,14 @@ use serde_json::{Value, json};
 use small_code::StableSort;
 
 use crate::advice::advice;
+use crate::conditions::condition;
 use crate::explanation::{Cause, Diagnosis};
 use crate::logs::mentions;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
 use crate::subject::{PodSubject, START_SECONDS};
 use crate::text::Quoted;
-use crate::workloads::{self, condition, number_at};
+use crate::workloads::{self, number_at};
 use crate::{pods, sources};
 
 fn suspension(object: &Value) -> Cause {

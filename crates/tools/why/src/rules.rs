@@ -55,7 +55,7 @@ fn is_down(object: &Value) -> bool {
             workloads::availability(object).available == 0
         }
         "Pod" if object["spec"]["restartPolicy"] != "Always" => false,
-        "Pod" | "Node" => workloads::condition(object, "Ready", "True").is_none(),
+        "Pod" | "Node" => crate::conditions::condition(object, "Ready", "True").is_none(),
         "Service"
         | "Ingress"
         | "Gateway"

@@ -16,7 +16,7 @@ use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 use crate::sources::{self, Source};
 use crate::subject::{ContainerSubject, PodSubject, START_SECONDS};
-use crate::{pods, workloads};
+use crate::{conditions, pods};
 
 /// The kubelet's longest back-off, with a margin.
 const MAX_BACKOFF_SECONDS: i64 = 330;
@@ -231,7 +231,7 @@ impl<'a> Failure<'a> {
         let jobs = self.snapshot.jobs.iter().filter(|job| owned_by(&job.metadata, meta::uid(self.object)));
         let newest = jobs.max_by_key(|job| job.metadata.creation_timestamp.as_ref().map(|time| time.0));
         let newest = newest.and_then(|job| to_json_value(job).ok()).unwrap_or_default();
-        workloads::condition(&newest, "Failed", "True").is_some()
+        conditions::condition(&newest, "Failed", "True").is_some()
     }
 
     fn have_problem(&self, pods: &[Arc<Pod>]) -> bool {

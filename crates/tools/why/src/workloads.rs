@@ -9,6 +9,7 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
 use serde_json::{Value, json};
 
+use crate::conditions::condition;
 use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::remedy::{self, Effect};
 use crate::snapshot::ClusterSnapshot;
@@ -22,15 +23,6 @@ const RECENT_EVICTION_SECONDS: i64 = 600;
 
 pub fn number_at(object: &Value, pointer: &str) -> i64 {
     object.pointer(pointer).and_then(Value::as_i64).unwrap_or(0)
-}
-
-/// The message of a condition that has this status.
-pub fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a str> {
-    let found = object
-        .array_at("/status/conditions")
-        .iter()
-        .find(|one| one["type"] == kind && one["status"] == status)?;
-    Some(found.str_field("message"))
 }
 
 /// How many pods of a workload are available, and how many should be.

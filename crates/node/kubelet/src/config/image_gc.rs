@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// When images are garbage collected.
+/// When images are garbage collected, and how many are reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageSettings {
     /// `imageGCHighThresholdPercent`: the disk usage at which collection starts.
@@ -15,6 +15,8 @@ pub struct ImageSettings {
     pub maximum_age: Duration,
     /// `--pod-infra-container-image`: the sandbox image, which is never removed. Nor is any image named `pause`.
     pub sandbox: Option<String>,
+    /// `nodeStatusMaxImages`: the number of images in the node status; the largest are listed.
+    pub max_in_status: usize,
 }
 
 impl Default for ImageSettings {
@@ -25,6 +27,7 @@ impl Default for ImageSettings {
             minimum_age: Duration::from_secs(120),
             maximum_age: Duration::ZERO,
             sandbox: None,
+            max_in_status: 50,
         }
     }
 }

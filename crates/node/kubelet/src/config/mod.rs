@@ -181,8 +181,6 @@ pub struct Config {
     pub swap_behavior: Option<SwapBehavior>,
     /// `registerNode`: whether the kubelet creates its Node, or waits for it.
     pub register_node: bool,
-    /// `nodeStatusMaxImages`: the number of images in the node status; the largest are listed.
-    pub max_status_images: usize,
     /// Checks of the host, and settings of the process.
     pub host: HostSettings,
     /// Intervals, timeouts and rate limits.
@@ -260,7 +258,6 @@ impl Config {
             single_process_oom_kill: None,
             swap_behavior: None,
             register_node: true,
-            max_status_images: 50,
             host: HostSettings::default(),
             timing: Timing::default(),
             shutdown: shutdown::ShutdownSettings::default(),
@@ -380,7 +377,7 @@ impl Config {
             "singleProcessOOMKill": self.single_process_oom_kill,
             "memorySwap": {"swapBehavior": self.swap_behavior},
             "registerNode": self.register_node,
-            "nodeStatusMaxImages": i32::try_from(self.max_status_images).unwrap_or(-1),
+            "nodeStatusMaxImages": i32::try_from(self.images.max_in_status).unwrap_or(-1),
             "protectKernelDefaults": self.host.protect_kernel_defaults,
             "failSwapOn": self.host.fail_swap_on,
             "failCgroupV1": self.host.fail_cgroup_v1,

@@ -106,7 +106,7 @@ pub(super) fn node_status(
         daemon_endpoints: port.map(|port| NodeDaemonEndpoints {
             kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(port) }),
         }),
-        images: Some(largest_images(facts, config.max_status_images)),
+        images: Some(largest_images(facts, config.images.max_in_status)),
         volumes_in_use: volumes_in_use(facts, old),
         node_info: Some(node_info(config, facts, old)),
         ..NodeStatus::default()

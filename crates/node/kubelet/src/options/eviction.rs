@@ -62,7 +62,7 @@ impl EvictionFlags {
     /// Applies the settings. A flag overrides the file.
     pub fn apply(&self, file: &KubeletConfiguration, config: &mut crate::Config) -> Result<()> {
         config.pressure = self.eviction_settings(file)?;
-        config.images = self.image_gc_settings(file)?;
+        config.images = self.image_gc_settings(file, &config.images)?;
 
         let kube = flag_or_file(&self.kube_reserved, &file.kube_reserved);
         let system = flag_or_file(&self.system_reserved, &file.system_reserved);
@@ -114,8 +114,11 @@ impl EvictionFlags {
         Ok(settings)
     }
 
-    fn image_gc_settings(&self, file: &KubeletConfiguration) -> Result<ImageSettings> {
-        let defaults = ImageSettings::default();
+    fn image_gc_settings(
+        &self,
+        file: &KubeletConfiguration,
+        defaults: &ImageSettings,
+    ) -> Result<ImageSettings> {
         let high =
             self.image_gc_high_threshold.or(file.image_gc_high_threshold_percent).unwrap_or(defaults.high);
         let low = self.image_gc_low_threshold.or(file.image_gc_low_threshold_percent).unwrap_or(defaults.low);
@@ -139,7 +142,7 @@ impl EvictionFlags {
         }
 
         let sandbox = self.pod_infra_container_image.clone();
-        Ok(ImageSettings { high, low, minimum_age, maximum_age, sandbox })
+        Ok(ImageSettings { high, low, minimum_age, maximum_age, sandbox, ..*defaults })
     }
 }
 

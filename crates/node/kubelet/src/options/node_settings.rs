@@ -41,7 +41,7 @@ fn apply_node_settings(file: &KubeletConfiguration, config: &mut crate::Config) 
 
     override_with(&mut config.register_node, &file.register_node);
     let max_images = file.node_status_max_images.map(|count| usize::try_from(count.0).unwrap_or(usize::MAX));
-    override_with(&mut config.max_status_images, &max_images);
+    override_with(&mut config.images.max_in_status, &max_images);
 
     let tls = TlsOptions::new(&file.tls_min_version, &file.tls_cipher_suites);
     config.tls = tls.map_err(anyhow::Error::msg).context("tlsMinVersion, tlsCipherSuites")?;

@@ -12,9 +12,9 @@ pub const TABLE: &str = "skiff-dns";
 pub const FIRST_PORT: u16 = 10053;
 pub const LAST_PORT: u16 = 10062;
 
-/// A query that Cilium hands to its DNS proxy has this mark, with the proxy's port in the upper half. The proxy forwards it to
+/// A query that Cilium hands to its DNS proxy has this mark after its TPROXY rule. The proxy forwards it to
 /// the port that it finds in the packet, and replies from that port.
-const FOR_CILIUMS_PROXY: &str = "meta mark & 0xf00 == 0x200 meta mark & 0xffff0000 != 0";
+const FOR_CILIUMS_PROXY: &str = "meta mark & 0xf00 == 0x200";
 
 /// What happens to queries for one address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -27,7 +27,7 @@ import socket
 proxy, client = socket.socket(type=socket.SOCK_DGRAM), socket.socket(type=socket.SOCK_DGRAM)
 proxy.bind(("10.43.0.10", 53))
 proxy.settimeout(30)
-client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 20000 << 16 | 0x200)
+client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, 0x200)
 client.sendto(b"marked", ("10.43.0.10", 53))
 print(proxy.recv(512).decode())
 "#;

@@ -226,10 +226,7 @@ impl NewService<'_> {
             Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
             Err(error) => format!("cannot read the log: {error}"),
         };
-        anyhow::anyhow!(
-            "{error:#}\n{name} stays installed and keeps trying. {} ends with:\n{log}",
-            self.log_name()
-        )
+        anyhow::anyhow!("{error:#}\n{name} stays installed. {} ends with:\n{log}", self.log_name())
     }
 }
 

@@ -266,6 +266,13 @@ pub fn exec(program: &Path, args: &[OsString], env: &[(&str, OsString)]) -> Proc
     ProcessError::Io { program: program.display().to_string(), source }
 }
 
+/// Undoes an ignored SIGCHLD, which is inherited. The kernel would discard the exit status of every program that Skiff runs.
+#[expect(unsafe_code, reason = "std cannot set the action of a signal")]
+pub fn keep_exit_statuses() {
+    // SAFETY: the default action runs no code. This fails only for an invalid signal.
+    unsafe { libc::signal(libc::SIGCHLD, libc::SIG_DFL) };
+}
+
 /// The names of this process's variables that belong to a login session. Others are passed on, since credential plugins
 /// and runtimes may be configured by any.
 pub fn session_variables() -> impl Iterator<Item = String> {

@@ -80,3 +80,19 @@ fn startup_errors_are_explained_and_leave_nothing() {
     }
     assert_eq!(traces(), before, "links, addresses, routes and rules are as they were");
 }
+
+/// Some supervisors and remote shells pass that on.
+#[test]
+fn programs_are_run_although_sigchld_was_ignored() {
+    let cluster = Cluster::machine("ignored-sigchld", Form::Server);
+    let directory = cluster.state().display().to_string();
+    cluster.inside(&format!("echo 'resources: []' >{directory}/kustomization.yaml"));
+
+    // The command reads its manifests before it needs a cluster.
+    let command = format!(
+        "env --ignore-signal=CHLD {} what-if apply -k {directory}",
+        crate::harness::machine::binary().display()
+    );
+    let output = cluster.inside(&format!("{command} 2>&1 || true"));
+    assert!(output.contains("the output of kustomize"), "{output}");
+}

@@ -340,7 +340,8 @@ pub fn assert_gone(cluster: &LocalCluster, namespaces: &BTreeSet<PathBuf>) {
     assert_eq!(processes(cluster).1, Vec::<PathBuf>::new());
     for entry in std::fs::read_dir("/proc").expect("/proc").flatten() {
         let inside = namespaces_of(&entry.path()).into_iter().any(|own| namespaces.contains(&own));
-        assert!(!inside, "{} is left", entry.path().display());
+        let command = || std::fs::read_to_string(entry.path().join("cmdline"));
+        assert!(!inside, "{} is left: {:?}", entry.path().display(), command());
     }
 }
 

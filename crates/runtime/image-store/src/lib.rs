@@ -5,9 +5,9 @@
 //!
 //! 1. Formats: `digest`, `go_json`, `reference`, `platform`, `manifest`, `registries`, `compression`, `tar_reader`, `archive`.
 //! 2. The disk: `file_range`, `unpack`, `layer_checksum`, `records`, `catalog`, `layer_builder`.
-//! 3. The network: `registry_client`, `downloads`.
+//! 3. The network: `registry_client`, `logins`, `downloads`.
 //! 4. Operations: `pull`, `import`.
-//! 5. The interface: `store`, `service`, `program`.
+//! 5. The interface: `store`, `service`, `program`, `lookup`.
 
 pub mod archive;
 mod catalog;
@@ -20,6 +20,8 @@ mod go_json;
 mod import;
 mod layer_builder;
 mod layer_checksum;
+mod logins;
+pub mod lookup;
 pub mod manifest;
 mod platform;
 pub mod program;

@@ -39,7 +39,7 @@ pub struct Descriptor {
     media_type: String,
     pub(crate) digest: Digest,
     pub(crate) size: u64,
-    platform: Option<Platform>,
+    pub(crate) platform: Option<Platform>,
     annotations: Option<BTreeMap<String, String>>,
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::Deserialize;
 
-#[derive(Clone, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Platform {
     pub os: String,

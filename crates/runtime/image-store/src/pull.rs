@@ -61,10 +61,7 @@ enum FetchedLayer {
 impl Pull<'_> {
     /// Returns the image's ID. The registry is always asked, because the kubelet pulls to check a pod's credentials.
     pub async fn run(&self) -> Result<Digest> {
-        let version = match &self.image.version {
-            Version::Tag(tag) => tag.clone(),
-            Version::Digest(digest) => digest.to_string(),
-        };
+        let version = self.image.version.to_name();
         if let Some(id) = self.reuse_unchanged_image(&version).await? {
             return Ok(id);
         }

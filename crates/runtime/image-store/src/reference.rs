@@ -25,6 +25,16 @@ pub enum Version {
     Digest(Digest),
 }
 
+impl Version {
+    /// As in the URL of its manifest.
+    pub fn to_name(&self) -> String {
+        match self {
+            Version::Tag(tag) => tag.clone(),
+            Version::Digest(digest) => digest.to_string(),
+        }
+    }
+}
+
 impl Reference {
     pub fn parse(name: &str) -> Result<Reference> {
         let invalid = |reason| Error::InvalidReference { name: name.chars().take(512).collect(), reason };

@@ -159,10 +159,7 @@ impl Store {
         let image = Reference::parse(name)?;
         let mut failures = Vec::new();
         for location in locations_of(&image, &self.registries, self.mirrors_only)? {
-            // A server without TLS has given its response already. One with TLS rejects or drops a plain request.
-            let may_need_tls =
-                matches!(failures.last(), Some(Error::Request(_) | Error::UnexpectedStatus { .. }));
-            if location.is_loopback_fallback && !may_need_tls {
+            if location.is_useless_after(&failures) {
                 continue;
             }
 

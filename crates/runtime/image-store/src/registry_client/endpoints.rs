@@ -13,6 +13,14 @@ pub struct Location {
     pub is_loopback_fallback: bool,
 }
 
+impl Location {
+    /// A server without TLS has given its response already. One with TLS rejects or drops a plain request.
+    pub fn is_useless_after(&self, failures: &[Error]) -> bool {
+        self.is_loopback_fallback
+            && !matches!(failures.last(), Some(Error::Request(_) | Error::UnexpectedStatus { .. }))
+    }
+}
+
 /// The rewritten name on the mirrors, the original name on the mirrors, and then the registry itself. With
 /// `mirrors_only`, only the first of these that exists.
 pub fn locations_of(image: &Reference, registries: &Registries, mirrors_only: bool) -> Result<Vec<Location>> {

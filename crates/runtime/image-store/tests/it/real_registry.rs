@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use image_store::lookup::look_up;
 use serde_json::{Value, json};
 
 use crate::authentication::login;
@@ -96,5 +97,32 @@ fn passwords_and_all_tls_settings_take_effect() {
         store.remove(&by_digest).await.unwrap();
         let id = store.pull(&by_digest, Some(&login("sesame"))).await.unwrap();
         assert_eq!(store.acquire(&id).unwrap().name, by_digest);
+    });
+}
+
+#[test]
+fn an_image_is_looked_up_with_the_users_own_login() {
+    isolated_with(&["env", "DOCKER_CONFIG=."], async {
+        fs::write("htpasswd", HTPASSWD).unwrap();
+        start_registry(5000, json!({})).await;
+        push_docker_image().await;
+        assert_fails(look_up("localhost:5000/app").await, "authentication required");
+
+        // robot:sesame
+        fs::write(
+            "config.json",
+            json!({"auths": {"localhost:5000": {"auth": "cm9ib3Q6c2VzYW1l"}}}).to_string(),
+        )
+        .unwrap();
+        let offer = look_up("localhost:5000/app").await.unwrap();
+        assert!(!offer.is_public && offer.runs_on(architecture()) && !offer.runs_on("s390x"), "{offer:?}");
+        assert!(look_up("localhost:5000/app:typo").await.unwrap_err().is_not_found());
+
+        let helper = r#"read -r server; [ "$server" = localhost:5000 ] && echo '{"Username": "robot", "Secret": "sesame"}'"#;
+        shell("mount -t tmpfs helpers /usr/local/bin").await;
+        fs::write("/usr/local/bin/docker-credential-test", format!("#!/bin/sh\n{helper}\n")).unwrap();
+        shell("chmod +x /usr/local/bin/docker-credential-test").await;
+        fs::write("config.json", json!({"credsStore": "test"}).to_string()).unwrap();
+        look_up("localhost:5000/app").await.unwrap();
     });
 }

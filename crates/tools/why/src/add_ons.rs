@@ -6,6 +6,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::conditions::{condition, condition_cause, failing_condition};
+use crate::evidence::Request;
 use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::text::Quoted;
@@ -44,10 +45,15 @@ pub fn causes(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Ca
     causes.extend(match (group, object.str_field("kind")) {
         (FLUX_HELM | FLUX_KUSTOMIZE | FLUX_SOURCE, _) => flux(snapshot, group, object),
         (EXTERNAL_SECRETS, "ExternalSecret") => external_secret(snapshot, object),
+        (EXTERNAL_SECRETS, "SecretStore" | "ClusterSecretStore") => {
+            Vec::from_iter(provider_error(snapshot, object))
+        }
         (LONGHORN, "Volume") => Vec::from_iter(longhorn_volume(object)),
         (LONGHORN, "Node") => longhorn_disks(object),
         (SNAPSHOTS, "VolumeSnapshot") => volume_snapshot(snapshot, object),
-        (SNAPSHOTS, "VolumeSnapshotContent") => Vec::from_iter(snapshot_error(object)),
+        (SNAPSHOTS, "VolumeSnapshotContent") => {
+            Vec::from_iter(snapshot_error(object).or_else(|| untaken_snapshot(snapshot, object)))
+        }
         (UPGRADE, "Plan") => upgrade_plan(snapshot, object),
         _ => Vec::new(),
     });
@@ -78,7 +84,10 @@ fn follow(object: &Value, reference: &Value, default_kind: &str, group: &str) ->
 fn flux(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Cause> {
     let spec = &object["spec"];
     if spec["suspend"] == true {
-        return vec![Cause::new("it is suspended, so Flux applies no changes").note()];
+        // What depends on it waits only if it has never been ready.
+        let cause = Cause::new("it is suspended, so Flux applies no changes")
+            .fix("If that is not intended, run `flux resume`.");
+        return vec![if is_ready(object) { cause.note() } else { cause.dormant() }];
     }
     // A repository of this type has no status.
     if is_ready(object) || spec["type"] == "oci" {
@@ -86,6 +95,13 @@ fn flux(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Cause> {
     }
     if is_neglected(snapshot, object, object["status"]["conditions"].is_array()) {
         return vec![no_controller()];
+    }
+
+    if depends_on_itself(snapshot, object) {
+        return vec![
+            Cause::new("its dependsOn leads back to itself, so it never starts")
+                .fix("Remove one entry of that cycle."),
+        ];
     }
 
     // A release's chart is an object of its own, which leads to the source.
@@ -113,6 +129,35 @@ fn flux(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Cause> {
         Some(message) => vec![Cause::step(text!("Flux is reconciling it: {}", Quoted::new(message)), causes)],
         None => causes,
     }
+}
+
+fn depends_on_itself(snapshot: &ClusterSnapshot, object: &Value) -> bool {
+    let resource = format!("{}/{}s", meta::api_version(object), meta::kind(object).to_lowercase());
+    let dependencies = |one: &Value| {
+        let key = |other: &Value| {
+            (
+                other["namespace"].as_str().unwrap_or(meta::namespace(one)).to_owned(),
+                other.str_field("name").to_owned(),
+            )
+        };
+        Vec::from_iter(one.array_at("/spec/dependsOn").iter().take(MAX_PARTS).map(key))
+    };
+
+    let mut reached = dependencies(object);
+    for index in 0..MAX_PARTS {
+        let Some((namespace, name)) = reached.get(index) else { break };
+        if namespace == meta::namespace(object) && name == meta::name(object) {
+            return true;
+        }
+        let next =
+            Request::get(&resource, namespace, name).and_then(|request| snapshot.evidence.get(request));
+        for further in dependencies(&next.unwrap_or_default()) {
+            if !reached.contains(&further) {
+                reached.push(further);
+            }
+        }
+    }
+    false
 }
 
 /// The workloads and releases for whose health Flux may be waiting.
@@ -147,13 +192,16 @@ fn external_secret(snapshot: &ClusterSnapshot, secret: &Value) -> Vec<Cause> {
         return vec![no_controller()];
     }
 
-    // The condition only says that it failed. The provider's error is in an event.
-    let event = snapshot.latest_warning(secret.str_at("/metadata/uid"), |_| true);
-    let error = event.map(|event| Cause::new(event_text(event)));
-    error
+    provider_error(snapshot, secret)
         .into_iter()
         .chain(follow(secret, &secret["spec"]["secretStoreRef"], "SecretStore", EXTERNAL_SECRETS))
         .collect()
+}
+
+/// The condition only says that it failed. The provider's error is in an event.
+fn provider_error(snapshot: &ClusterSnapshot, object: &Value) -> Option<Cause> {
+    let event = snapshot.latest_warning(meta::uid(object), |_| true).filter(|_| !is_ready(object))?;
+    Some(Cause::new(event_text(event)))
 }
 
 fn longhorn_volume(volume: &Value) -> Option<Cause> {
@@ -183,13 +231,48 @@ fn snapshot_error(object: &Value) -> Option<Cause> {
     Some(Cause::new(text!("it has failed: {}", Quoted::new(message))))
 }
 
+fn untaken_snapshot(snapshot: &ClusterSnapshot, content: &Value) -> Option<Cause> {
+    if !is_neglected(snapshot, content, content["status"]["readyToUse"].is_boolean()) {
+        return None;
+    }
+    let cause = Cause::new(text!("the driver {} has not begun to take it", content.str_at("/spec/driver")));
+    Some(cause.fix("Check that its VolumeSnapshotClass names the volume's driver, and that this runs with the csi-snapshotter sidecar."))
+}
+
+/// Only CSI drivers take snapshots.
+fn volume_without_driver(snapshot: &ClusterSnapshot, pvc: &str) -> Option<Cause> {
+    let claim = snapshot.claims.iter().find(|claim| claim.metadata.name.as_deref() == Some(pvc))?;
+    let volume = snapshot.evidence.get(Request::get(
+        "v1/persistentvolumes",
+        "",
+        pod_rules::volumes::volume_name(claim)?,
+    )?)?;
+    if volume.is_null() || volume["spec"]["csi"].is_object() {
+        return None;
+    }
+    let cause =
+        Cause::new(text!("the volume of PVC {} is not of a CSI driver, so it can have no snapshot", pvc));
+    Some(cause.fix("Back a local-path volume up with `skiff volume backup`, or use a StorageClass whose driver has snapshots."))
+}
+
 fn volume_snapshot(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
     let status = &object["status"];
     if status["readyToUse"] == true {
         return Vec::new();
     }
 
+    let claim = object.str_at("/spec/source/persistentVolumeClaimName");
+    if let Some(cause) = volume_without_driver(snapshot, claim) {
+        return vec![cause];
+    }
+
+    let class = object.str_at("/spec/volumeSnapshotClassName");
     let mut causes = Vec::from_iter(snapshot_error(object));
+    // The controller writes the default class into the spec.
+    if class.is_empty() && !claim.is_empty() {
+        let fix = "Set its volumeSnapshotClassName, or mark one class of the volume's driver as the default.";
+        causes = causes.into_iter().map(|cause| cause.fix(fix)).collect();
+    }
     if is_neglected(snapshot, object, status.is_object()) {
         causes.push(Cause::new("no snapshot controller has reported on it").fix(
             "Install snapshot-controller, and use a CSI driver that has snapshots. For a local-path volume, use `skiff volume backup`.",
@@ -199,7 +282,7 @@ fn volume_snapshot(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
     let namespace = meta::namespace(object);
     let content = status.str_field("boundVolumeSnapshotContentName");
     causes.push(Reference::object(&format!("volumesnapshotcontents.{SNAPSHOTS}"), namespace, content));
-    let claim = object.str_at("/spec/source/persistentVolumeClaimName");
+    causes.push(Reference::existing(&format!("volumesnapshotclasses.{SNAPSHOTS}"), namespace, class));
     causes.push(Reference::object("persistentvolumeclaims", namespace, claim));
     causes
 }

@@ -1,7 +1,7 @@
 //! Finds the hosts and ports in a command, a setting or a line of a log.
 
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use api_machinery::names;
 
@@ -35,6 +35,12 @@ const BEFORE_HOST: [&str; 12] = [
     "resolve",
     "--host",
 ];
+/// Words that `HOST port PORT` follows in an error.
+const BEFORE_HOST_AND_PORT: [&str; 7] = ["host", "hostname", "address", "to", "at", "for", "on"];
+/// Words of errors that stand where a host could, as in "failed to lookup address information".
+const NO_HOSTS: [&str; 11] =
+    ["a", "address", "failed", "for", "host", "hostname", "port", "socket", "that", "the", "this"];
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
 /// Endings of `FILE:LINE`, which looks like `HOST:PORT`.
 const FILE_ENDINGS: [&str; 12] =
     [".go", ".py", ".js", ".ts", ".rb", ".rs", ".java", ".conf", ".yaml", ".yml", ".sh", ".c"];
@@ -115,9 +121,54 @@ fn precedes_host(previous: &str, word: &str) -> bool {
         )
 }
 
+fn is_separator(letter: char) -> bool {
+    letter.is_whitespace() || "\"'`,;()<>|&=".contains(letter)
+}
+
+/// The addresses in an error. Unlike settings, errors often have the host and the port apart.
+pub fn find_in_error(text: &str) -> Vec<Address> {
+    let words = text.split(|letter: char| is_separator(letter) || "{}".contains(letter));
+    let words = Vec::from_iter(
+        words.map(|word| word.trim_matches([':', '.'])).filter(|word| !word.is_empty()).take(MAX_WORDS),
+    );
+
+    let mut found = Vec::new();
+    for start in 0..words.len() {
+        let is_label = BEFORE_HOST_AND_PORT.contains(&words[start]);
+        let (host, port) = match words[start..] {
+            [_, host, "port", port, ..] if is_label => (host, port),
+            // PostgreSQL's clients put the IP address between them.
+            [_, host, ip, "port", port, ..] if is_label && ip.parse::<Ipv4Addr>().is_ok() => (host, port),
+            ["server", "on" | "host", host, ..] | ["getaddrinfo", "for", host, ..] => (host, ""),
+            // Java writes NAME/IP:PORT, or NAME/<unresolved>:PORT.
+            [host, "unresolved", port, ..] => (host.trim_end_matches('/'), port),
+            [word, ..] => match word.split_once('/').zip(word.rsplit_once(':')) {
+                Some(((host, ip), (_, port))) if ip.parse::<SocketAddr>().is_ok() => (host, port),
+                _ => continue,
+            },
+            [] => continue,
+        };
+
+        if let Some(address) = Address::parse(host) {
+            found.push(Address { port: port.parse().ok().or(address.port), ..address });
+        }
+    }
+    found.extend(text.lines().flat_map(find));
+
+    // A server's errors name its clients, whose ports are of this range.
+    let mut addresses = Vec::new();
+    for address in found {
+        let is_client = address.is_ip() && address.port >= Some(FIRST_EPHEMERAL_PORT);
+        if !is_client && !NO_HOSTS.contains(&address.host.as_str()) && !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
+    addresses
+}
+
 /// The addresses in a text.
 pub fn find(text: &str) -> Vec<Address> {
-    let words = text.split(|letter: char| letter.is_whitespace() || "\"'`,;()<>|&=".contains(letter));
+    let words = text.split(is_separator);
     // With a colon, the name of a program begins its error.
     let words: Vec<&str> = words
         .filter(|word| !["wget:", "curl:", "nc:", "nslookup:"].contains(word))
@@ -174,6 +225,19 @@ mod tests {
             ("12:30:01 nc -ll -p 80 -e cat; pull team/app:3", ""),
         ] {
             let found: Vec<String> = find(text).iter().map(Address::to_string).collect();
+            assert_eq!(found.join(" "), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_error_may_have_the_host_and_the_port_apart() {
+        for (text, expected) in [
+            (r#"{"error":"refused","host":"db","port":5433}"#, "db:5433"),
+            ("Connection refused: db/10.43.0.20:5433", "db:5433"),
+            ("Can't connect to MySQL server on 'db' (111)", "db"),
+            ("cannot connect to the port 80 of 10.42.0.9:51234", ""),
+        ] {
+            let found: Vec<String> = find_in_error(text).iter().map(Address::to_string).collect();
             assert_eq!(found.join(" "), expected, "{text}");
         }
     }

@@ -41,6 +41,10 @@ impl Advice {
         Advice(format!("{sentence} {}", self.0))
     }
 
+    pub(crate) fn then(self, next: &Advice) -> Advice {
+        Advice(format!("{} {}", self.0, next.0))
+    }
+
     /// The sentences, on one line.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -11,7 +11,7 @@ use crate::diff::{self, FieldChange};
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::hazards::Hazard;
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Verb};
 use crate::similar;
 use crate::snapshot::{ClusterSnapshot, format_seconds};
 use crate::sources::{self, Source};
@@ -86,8 +86,8 @@ impl Change {
         let (None, Some(revision)) = (hazard, entry["revision"].as_u64()) else { return self.to_note() };
 
         // Without the revision, it would undo whichever change is the last by then, even the undoing itself.
-        let revert =
-            remedy::on("skiff history", self.before()).flag("--revert").flag(&format!("--change={revision}"));
+        let verb = if self.is_deletion() { Verb::Recreate(revision) } else { Verb::Revert(revision) };
+        let revert = remedy::suggest(verb, self.before());
         self.to_note().fix(advice).edit(self.before(), Effect::MayFix, revert)
     }
 }

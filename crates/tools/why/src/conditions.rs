@@ -32,7 +32,7 @@ pub fn failing_condition(condition: &Value) -> Option<Cause> {
 
 pub fn condition_cause(condition: &Value) -> Cause {
     let (kind, status) = (condition.str_field("type"), condition.str_field("status"));
-    let mut details = vec![condition["reason"].str_or_empty(), condition["message"].str_or_empty()];
+    let mut details = vec![condition["reason"].str_or_empty(), condition["message"].str_or_empty().trim()];
     details.retain(|detail| !detail.is_empty());
     Cause::new(text!("its condition {} is {}: {}", kind, status, Quoted::new(&details.join(": "))))
 }

@@ -5,15 +5,16 @@ use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::dependencies::{self, Symptom};
 use crate::explanation::Cause;
-use crate::logs::{Log, Part, mentions};
+use crate::log_causes::{causes_from_log, hidden_failures};
+use crate::log_lines::mentions;
+use crate::logs::{Failure, Log, Part};
 use crate::probes::Probe;
 use crate::remedy::Effect;
 use crate::snapshot::{event_text, format_seconds};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
-use crate::{changes, devices, file_errors, hints, images, sources};
+use crate::{changes, devices, hints, images, sources};
 
 /// An init container that runs for longer is probably stuck.
 const MAX_INIT_SECONDS: i64 = 600;
@@ -32,7 +33,7 @@ const HOST_PATH_FIX: &str = "If a disk or device belongs at that path on the nod
     Otherwise create the path, or change the hostPath's type. A local cluster's nodes do not see your own files.";
 
 /// A part of the message about a volume, and what helps. The first match applies.
-const VOLUME_FIXES: [(&str, &str); 7] = [
+const VOLUME_FIXES: [(&str, &str); 8] = [
     (HUNG_PATH, HUNG_PATH_FIX),
     ("registered CSI drivers", "Check that the driver's node plugin runs on this node."),
     (
@@ -41,6 +42,11 @@ const VOLUME_FIXES: [(&str, &str); 7] = [
     ),
     ("Multi-Attach", "Stop the pod that uses the volume on the other node, or run both on one node."),
     ("rpc error", "Read the log of the CSI driver."),
+    (
+        " /var/lib/containerd",
+        "Skiff's own containerd has those files in agent/containerd/root of the data directory. Set the hostPath, or the chart's \
+         value for it, to that. Do not create the path.",
+    ),
     (HOST_PATH, HOST_PATH_FIX),
     (" not found", "Create the volume's source, or mark it as optional."),
 ];
@@ -230,7 +236,7 @@ fn start_error(container: &ContainerSubject<'_>, message: &str) -> Cause {
 
     let hint = tiny_memory_limit(container)
         .or_else(|| hints::malformed_command(container))
-        .or_else(|| hints::explain(container, message));
+        .or_else(|| hints::explain(container, Failure { text: message, ..Failure::default() }));
     match hint {
         Some(hint) => cause.because(vec![hint]),
         None if !mentions(message, &["not found", "no such file"]) => cause,
@@ -299,11 +305,7 @@ fn exit_cause(container: &ContainerSubject<'_>, exit: &Value) -> Cause {
         code => text!("it exited with code {}{}", code, detail),
     };
 
-    let logs = if container.running_seconds().is_some() {
-        container.logs_command().flag("--previous")
-    } else {
-        container.logs_command()
-    };
+    let logs = container.logs_command(container.running_seconds().is_some());
     Cause::new(what).because(because).fix("Read its output.").command(Effect::Inspects, logs)
 }
 
@@ -324,23 +326,6 @@ fn out_of_memory(container: &ContainerSubject<'_>, limit: Option<&str>) -> Cause
         .fix("Raise resources.limits.memory, or reduce its memory use.")
 }
 
-/// The key line of a failing container's log, and what in its spec or its surroundings leads to that.
-fn causes_from_log(container: &ContainerSubject<'_>, log: &Log) -> Vec<Cause> {
-    let mut causes = Vec::from_iter(log.quote());
-    if let Some(hint) = log.key_line().and_then(|line| hints::explain(container, line)) {
-        causes.push(hint);
-    } else if !log.connection_errors().is_empty() {
-        causes.extend(dependencies::failures(container, log, Symptom::FailedConnection));
-    } else {
-        // An error of its own makes it unlikely that an unknown host is the cause.
-        let symptom = if log.error().is_some() { Symptom::None } else { Symptom::Unexplained };
-        causes.extend(dependencies::failures(container, log, symptom));
-        causes.extend(file_errors::misspelled_sub_path(container));
-        causes.extend(hints::forward_reference(container));
-    }
-    causes
-}
-
 fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, start: &'static str) -> Cause {
     let failure = match probe.failure() {
         None | Some("") => Text::default(),
@@ -348,10 +333,10 @@ fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, s
     };
     let mistake = probe.mistake();
     let mut because =
-        if mistake.is_none() || log.error().is_some() { causes_from_log(container, log) } else { Vec::new() };
+        if mistake.is_none() || log.has_error() { causes_from_log(container, log) } else { Vec::new() };
 
     // What looks like a wrong probe may follow from what the application lacks.
-    let has_own_cause = because.len() > usize::from(log.key_line().is_some());
+    let has_own_cause = because.len() > usize::from(log.key_message().is_some());
     match mistake {
         Some(mistake) if !has_own_cause || mistake.command.is_some() => because.insert(0, mistake),
         Some(mistake) => because.push(Cause { fix: None, ..mistake }),
@@ -424,7 +409,7 @@ fn init_cause(container: &ContainerSubject<'_>, seconds: i64) -> Cause {
     let mut because = causes_from_log(container, &log);
     let is_quiet = !log.ends_with_error();
     if let Some(quote) = because.first_mut()
-        && log.key_line().is_some()
+        && log.key_message().is_some()
         && (is_quiet || seconds < 3 * crate::subject::START_SECONDS)
     {
         *quote = quote.clone().note();
@@ -451,24 +436,5 @@ fn init_cause(container: &ContainerSubject<'_>, seconds: i64) -> Cause {
     } else {
         Cause::step(what, because)
     };
-    cause.fix("If this persists, read its output.").command(Effect::Inspects, container.logs_command())
-}
-
-/// The failures of a container that Kubernetes takes for healthy. An error in a log counts only if its cause is found.
-fn hidden_failures(container: &ContainerSubject<'_>) -> Vec<Cause> {
-    let log = Log::read(container, Part::Recent);
-    if !log.ends_with_error() {
-        let mut causes = dependencies::failures(container, &log, Symptom::None);
-        causes.extend(file_errors::misspelled_sub_path(container));
-        causes.extend(hints::forward_reference(container));
-        return causes;
-    }
-
-    let mut because = causes_from_log(container, &log);
-    let quote = because.remove(0);
-    // A web server logs an error for every missing file that a client requests.
-    if quote.what.contains("request: ") && log.connection_errors().is_empty() {
-        because.clear();
-    }
-    vec![if because.is_empty() { quote.note() } else { Cause::summary(quote.what, because) }]
+    cause.fix("If this persists, read its output.").command(Effect::Inspects, container.logs_command(false))
 }

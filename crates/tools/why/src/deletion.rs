@@ -134,7 +134,7 @@ fn finalizer_cause(
     let cause = cause
         .because(vec![waiting])
         .fix("If that controller is permanently gone, remove the finalizer. What it would clean up is then left behind.");
-    cause.command(Effect::MayFix, remedy::patch(object, &patch).flag("--type=json"))
+    cause.command(Effect::MayFix, remedy::patch(object, &patch))
 }
 
 /// The unfinished pods that use a PVC, with the reason why a terminating one is still there.

@@ -3,15 +3,18 @@
 use std::collections::BTreeMap;
 
 use api_machinery::value_ext::ValueExt;
+use small_code::StableSort;
 
 use crate::addresses::{self, Address};
+use crate::cause_kind::CauseKind;
 use crate::explanation::Cause;
-use crate::logs::{Log, mentions};
+use crate::log_lines::mentions;
+use crate::logs::Log;
 use crate::route::{Route, services_in};
 use crate::snapshot::MAX_PARTS;
 use crate::sources::{self, CONFIG_MAP};
 use crate::subject::ContainerSubject;
-use crate::text::Text;
+use crate::text::{Piece, Text};
 
 /// The most addresses of one container that are followed.
 const MAX_ADDRESSES: usize = 8;
@@ -36,8 +39,38 @@ pub enum Symptom {
     None,
     /// It fails, or waits, for a reason that it does not name.
     Unexplained,
-    /// Its log reports a failed connection.
+    /// It fails, and its log reports a failed connection.
     FailedConnection,
+    /// It seems healthy, but its log reports a failed connection, which may be that of a client.
+    LoggedConnection,
+}
+
+/// Where an address was found.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressOrigin {
+    /// In the environment variable of this name.
+    Variable(String),
+    /// In the command or its arguments.
+    Command,
+    /// In the command of the readiness probe.
+    ReadinessProbe,
+    /// In a file of the ConfigMap with this label.
+    File(Text),
+    /// In an error.
+    Log,
+}
+
+impl Piece for AddressOrigin {
+    fn add_to(&self, text: &mut Text) {
+        let phrase = match self {
+            AddressOrigin::Variable(name) => text!("from {}", name),
+            AddressOrigin::Command => "from its command".into(),
+            AddressOrigin::ReadinessProbe => "from its readiness probe".into(),
+            AddressOrigin::File(source) => text!("from {}", source),
+            AddressOrigin::Log => "from its log".into(),
+        };
+        phrase.add_to(text);
+    }
 }
 
 /// A container's environment, without the values of Secrets.
@@ -90,7 +123,7 @@ fn expand(text: &str, variables: &BTreeMap<String, String>) -> String {
 }
 
 /// The addresses in a container's settings, each with the place where it is set.
-fn configured_addresses(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, Text)> {
+fn configured_addresses(container: &ContainerSubject<'_>, symptom: Symptom) -> Vec<(Address, AddressOrigin)> {
     let variables = environment(container);
     let mut found = Vec::new();
     for (name, value) in variables.iter().filter(|(name, _)| !mentions(name, &OTHER_ADDRESSES)) {
@@ -101,20 +134,20 @@ fn configured_addresses(container: &ContainerSubject<'_>, symptom: Symptom) -> V
             let port = variables.get(&format!("{prefix}PORT")).and_then(|port| port.parse().ok());
             addresses.extend(Address::parse(value).map(|address| Address { port, ..address }));
         }
-        found.extend(addresses.into_iter().map(|address| (address, text!("from {}", name))));
+        found.extend(addresses.into_iter().map(|address| (address, AddressOrigin::Variable(name.clone()))));
         found.truncate(MAX_CANDIDATES);
     }
 
-    let mut add = |text: &str, origin: Text| {
+    let mut add = |text: &str, origin: AddressOrigin| {
         found.extend(
             addresses::find(&expand(text, &variables)).into_iter().map(|address| (address, origin.clone())),
         );
         found.truncate(MAX_CANDIDATES);
     };
-    add(&container.command_line().join(" "), "from its command".into());
+    add(&container.command_line().join(" "), AddressOrigin::Command);
     let probe: Vec<&str> =
         container.spec.array_at("/readinessProbe/exec/command").iter().map(ValueExt::str_or_empty).collect();
-    add(&probe.join(" "), "from its readiness probe".into());
+    add(&probe.join(" "), AddressOrigin::ReadinessProbe);
 
     let pod = container.pod;
     let mounted = container.mounts().iter().flat_map(|mount| sources::of_volume(container.volume_of(mount)));
@@ -125,14 +158,14 @@ fn configured_addresses(container: &ContainerSubject<'_>, symptom: Symptom) -> V
             let lines = file.lines().filter(|line| {
                 !line.trim_start().starts_with('#') && (symptom != Symptom::None || line.contains("_pass "))
             });
-            add(&lines.collect::<Vec<_>>().join("\n"), text!("from {}", source.label()));
+            add(&lines.collect::<Vec<_>>().join("\n"), AddressOrigin::File(source.label()));
         }
     }
     found
 }
 
 /// The first addresses in a container's settings, including all lines of its files.
-pub fn all_configured(container: &ContainerSubject<'_>) -> Vec<(Address, Text)> {
+pub fn all_configured(container: &ContainerSubject<'_>) -> Vec<(Address, AddressOrigin)> {
     let mut addresses = configured_addresses(container, Symptom::Unexplained);
     addresses.truncate(MAX_PARTS);
     addresses
@@ -140,10 +173,11 @@ pub fn all_configured(container: &ContainerSubject<'_>) -> Vec<(Address, Text)> 
 
 /// The connections of a container that cannot work.
 pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -> Vec<Cause> {
-    let errors =
-        if symptom == Symptom::FailedConnection { log.connection_errors().join("\n") } else { String::new() };
+    let has_failed = matches!(symptom, Symptom::FailedConnection | Symptom::LoggedConnection);
+    let errors = if has_failed { log.connection_errors() } else { String::new() };
     let mut candidates = configured_addresses(container, symptom);
-    candidates.extend(addresses::find(&errors).into_iter().map(|address| (address, "from its log".into())));
+    candidates
+        .extend(addresses::find_in_error(&errors).into_iter().map(|address| (address, AddressOrigin::Log)));
 
     // If the log names a host, other addresses are beside the point.
     let is_named = |address: &Address| {
@@ -157,6 +191,8 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
         candidates.retain(|(address, _)| is_named(address));
     }
 
+    // What the log names comes first, so that many settings do not push it out.
+    candidates.stable_sort_by_key(|(address, _)| !is_named(address));
     candidates.truncate(MAX_ADDRESSES);
 
     let mut causes: Vec<Cause> = Vec::new();
@@ -165,16 +201,26 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
             && candidates.iter().any(|(other, _)| other.host == address.host && other.port.is_some());
         // It may as well be the address on which the container listens.
         if has_port_elsewhere
-            || (address.is_local() && symptom != Symptom::FailedConnection)
+            || (address.is_local() && !has_failed)
+            || (address.is_local() && symptom == Symptom::LoggedConnection && !is_named(address))
             || address.host == container.pod.name()
         {
             continue;
         }
 
         let route = Route::to_address(container.pod, address);
-        // Many applications have the address of something optional, and mention once that it is absent.
-        let is_affected = symptom != Symptom::None
-            && (container.status["ready"] != true || container.restarts() > 0 || log.repeats_errors());
+        let is_affected = match symptom {
+            Symptom::None => false,
+            Symptom::Unexplained | Symptom::FailedConnection => true,
+            // Many applications mention once that something optional is absent. A name that is in no setting may come from a
+            // client, or be a library's default.
+            Symptom::LoggedConnection => {
+                let is_outside = !address.is_local() && address.host.contains('.');
+                (container.restarts() > 0 || log.repeats_errors())
+                    && is_named(address)
+                    && (*origin != AddressOrigin::Log || is_outside)
+            }
+        };
         let is_plausible = is_affected || route.is_target_known;
         if route.obstacles.is_empty()
             || !is_plausible
@@ -188,17 +234,41 @@ pub fn failures(container: &ContainerSubject<'_>, log: &Log, symptom: Symptom) -
         }
 
         let cause = Cause::summary(text!("it cannot reach {} ({})", address, origin), route.obstacles);
-        causes.push(Cause { is_guess: symptom != Symptom::FailedConnection, ..cause });
+        causes.push(Cause { kind: CauseKind::Unreachable, is_guess: !has_failed, ..cause });
     }
 
-    if causes.is_empty() && symptom == Symptom::FailedConnection {
+    if causes.is_empty() && symptom == Symptom::Unexplained {
+        causes.extend(blocked_api_server(container));
+    }
+    if causes.is_empty() && has_failed {
         causes.extend(outdated_address(container, &candidates));
     }
     causes
 }
 
+/// A controller has the API server's address in no setting, and often hangs without a word if it is cut off from it.
+fn blocked_api_server(container: &ContainerSubject<'_>) -> Option<Cause> {
+    let pod = container.pod;
+    if matches!(pod.spec().str_field("serviceAccountName"), "" | "default") {
+        return None;
+    }
+
+    let service = sources::SERVICE.get(pod.snapshot, "default", "kubernetes")?;
+    let mut route = Route::default();
+    route.follow_service(pod, &service, None);
+    route.obstacles.retain(Cause::is_problem);
+    if route.obstacles.is_empty() {
+        return None;
+    }
+    let cause = Cause::summary("it needs the API server, which it cannot reach", route.obstacles);
+    Some(cause.of_kind(CauseKind::Unreachable).guess())
+}
+
 /// Proxies resolve a name once, at their start, and a Service that is created again gets another address.
-fn outdated_address(container: &ContainerSubject<'_>, candidates: &[(Address, Text)]) -> Option<Cause> {
+fn outdated_address(
+    container: &ContainerSubject<'_>,
+    candidates: &[(Address, AddressOrigin)],
+) -> Option<Cause> {
     let pod = container.pod;
     let running_seconds = container.running_seconds()?;
     let (used, _) = candidates.iter().find(|(address, _)| {

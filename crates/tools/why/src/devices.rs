@@ -6,8 +6,9 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::Cause;
-use crate::file_errors::named_path;
-use crate::logs::mentions;
+use crate::file_errors::named_paths;
+use crate::log_lines::mentions;
+use crate::logs::Failure;
 use crate::snapshot::event_text;
 use crate::subject::ContainerSubject;
 
@@ -103,12 +104,19 @@ pub fn started_without(container: &ContainerSubject<'_>, running_seconds: i64) -
 }
 
 /// The cause of an error in a container's log that concerns a device.
-pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
-    if mentions(line, &MISSING_NVIDIA_DRIVER) {
-        return Some(missing_nvidia_driver(container));
+pub fn explain(container: &ContainerSubject<'_>, error: Failure<'_>) -> Option<Cause> {
+    // Many programs look for a GPU or a device, and do without.
+    let may_need_device = !error.needs_match || requests_devices(container);
+    if mentions(error.text, &MISSING_NVIDIA_DRIVER) {
+        return may_need_device.then(|| missing_nvidia_driver(container));
     }
 
-    let path = named_path(line);
+    let paths = named_paths(error.text).into_iter();
+    let mut paths = paths.filter(|path| may_need_device || container.mount_containing(path).is_some());
+    paths.find_map(|path| explain_path(container, error.text, path))
+}
+
+fn explain_path(container: &ContainerSubject<'_>, line: &str, path: &str) -> Option<Cause> {
     let mount = container.mount_containing(path);
     let volume = mount.map_or(&Value::Null, |mount| container.volume_of(mount));
     let host_path = volume.str_at("/hostPath/path");

@@ -1,12 +1,12 @@
 //! The result of the rules: an object's state and a tree of causes.
 
-use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::advice::Advice;
+use crate::cause_kind::CauseKind;
 use crate::hazards;
-use crate::remedy::{self, Command, Effect};
+use crate::remedy::{self, Command, Effect, Suggestion};
 use crate::text::Text;
 use crate::unseen::Unseen;
 
@@ -56,6 +56,8 @@ pub(crate) enum Weight {
 pub struct Cause {
     /// The objects concerned, if not the explained one: `Pod web-1`.
     pub objects: Vec<Text>,
+    /// What it is, for code.
+    pub kind: CauseKind,
     /// The problem.
     pub what: Text,
     /// Whether it is inferred, and could be wrong.
@@ -67,10 +69,8 @@ pub struct Cause {
     /// The underlying causes.
     pub because: Vec<Cause>,
     pub(crate) weight: Weight,
-    /// Whether the problem is that a change does not reach the pods.
-    pub(crate) is_pending_change: bool,
-    /// Whether it is a volume on a node that its pod cannot use.
-    pub(crate) is_stranded_volume: bool,
+    /// `what` without the alternatives that it lists, if it lists any.
+    pub(crate) essence: Option<Text>,
     /// If set, this is a placeholder for the problems of these objects, if they have any.
     pub(crate) reference: Option<Reference>,
 }
@@ -161,30 +161,45 @@ impl Cause {
         Cause { weight, because: self.because.into_iter().map(Cause::required).collect(), ..self }
     }
 
+    pub(crate) fn of_kind(self, kind: CauseKind) -> Cause {
+        Cause { kind, ..self }
+    }
+
+    /// Adds what exists in place of what is missing.
+    pub(crate) fn listing(self, alternatives: Text) -> Cause {
+        Cause { what: text!("{}; {}", self.what, alternatives), essence: Some(self.what), ..self }
+    }
+
+    /// Whether both state the same problem. The alternatives that they list may differ.
+    pub fn states_same_problem(&self, other: &Cause) -> bool {
+        self.essence.as_ref().unwrap_or(&self.what) == other.essence.as_ref().unwrap_or(&other.what)
+    }
+
     pub(crate) fn pending_change(self) -> Cause {
-        Cause { is_pending_change: true, ..self }
+        self.of_kind(CauseKind::PendingChange)
     }
 
     pub(crate) fn blocks_change(&self) -> bool {
-        self.is_pending_change || self.because.iter().any(Cause::blocks_change)
+        self.kind == CauseKind::PendingChange || self.because.iter().any(Cause::blocks_change)
     }
 
     pub(crate) fn guess(self) -> Cause {
         Cause { is_guess: true, ..self }
     }
 
-    pub(crate) fn command(self, effect: Effect, line: ShellCommand) -> Cause {
+    pub(crate) fn command(self, effect: Effect, suggestion: impl Into<Suggestion>) -> Cause {
+        let Suggestion { line, action } = suggestion.into();
         if line.arguments().concat().len() > MAX_COMMAND_BYTES {
             return self;
         }
-        Cause { command: Some(Command { line, effect }), ..self }
+        Cause { command: Some(Command { line, effect, action }), ..self }
     }
 
     /// Like [`Cause::command`], for one that changes `object`. Warns if somebody else will undo that.
-    pub(crate) fn edit(self, object: &Value, effect: Effect, line: ShellCommand) -> Cause {
+    pub(crate) fn edit(self, object: &Value, effect: Effect, suggestion: Suggestion) -> Cause {
         match hazards::overwrite_warning(object) {
-            Some(warning) => self.warn(warning).command(Effect::MayFix, line),
-            None => self.command(effect, line),
+            Some(warning) => self.warn(warning).command(Effect::MayFix, suggestion),
+            None => self.command(effect, suggestion),
         }
     }
 
@@ -223,7 +238,11 @@ impl Cause {
 
     /// The remedy, if the cause is a volume on a node that its pod cannot use. That consists of Skiff's words and of names.
     pub fn stranded_volume_remedy(&self) -> Option<Text> {
-        if self.is_stranded_volume { self.remedy().map(|remedy| Text::own(&remedy)) } else { None }
+        if self.kind == CauseKind::StrandedVolume {
+            self.remedy().map(|remedy| Text::own(&remedy))
+        } else {
+            None
+        }
     }
 
     pub(crate) fn to_value(&self) -> Value {
@@ -340,6 +359,16 @@ impl Explanation {
         }
     }
 
+    /// Drops the causes that are stated in full by an earlier explanation, as a crash is by its workload and its Service.
+    /// Returns whether a problem of its own is left.
+    pub fn drop_causes_of(&mut self, earlier: &[Explanation]) -> bool {
+        let others =
+            earlier.iter().take(MAX_MERGE_CANDIDATES).filter(|other| other.namespace == self.namespace);
+        let others = Vec::from_iter(others);
+        drop_repeated(&mut self.causes, &others);
+        self.has_problem()
+    }
+
     /// Adds kubectl's flags that select the cluster to all commands.
     pub fn select_cluster(&mut self, flags: &[String]) {
         for cause in &mut self.causes {
@@ -350,6 +379,7 @@ impl Explanation {
     /// Adds causes that were found after the object's own.
     pub(crate) fn add_causes(&mut self, causes: impl IntoIterator<Item = Cause>) {
         self.causes.extend(causes);
+        update_states(&mut self.causes);
         if self.state == NO_PROBLEM.into() && self.has_problem() {
             self.state = PROBLEM.into();
         }
@@ -388,14 +418,52 @@ impl Explanation {
 
     /// The first problem, and its root cause.
     fn brief_cause(&self) -> Text {
-        let first = self.causes.iter().find(|cause| cause.is_problem());
-        let chain = Vec::from_iter(std::iter::successors(first, |cause| cause.because.first()));
+        let mut problems = self.causes.iter().filter(|cause| cause.is_problem());
+        let mut chain = Vec::from_iter(problems.next());
+        // A condition stands beside what it follows from.
+        if chain.first().is_some_and(|first| first.because.is_empty()) {
+            chain.extend(problems.find(|cause| cause.is_summary()));
+        }
+        while let Some(next) = chain.last().and_then(|cause| cause.because.first()) {
+            chain.push(next);
+        }
         match chain.as_slice() {
             [] => Text::default(),
             [only] => only.statement(),
             [first, .., root] => text!("{}: {}", first.statement(), root.statement()),
         }
     }
+}
+
+/// An object without conditions of its own has a problem if what it depends on has one.
+fn update_states(causes: &mut [Cause]) {
+    for cause in causes {
+        if cause.what == NO_PROBLEM.into() && cause.is_problem() {
+            cause.what = PROBLEM.into();
+        }
+        update_states(&mut cause.because);
+    }
+}
+
+fn drop_repeated(causes: &mut Vec<Cause>, others: &[&Explanation]) {
+    causes.retain_mut(|cause| {
+        // Only the object's name makes two causes the same one.
+        let is_repeated = |other: &&Explanation| {
+            cause.objects == [object_label(&other.kind, "", &other.name)] || has_cause(&other.causes, cause)
+        };
+        if !cause.objects.is_empty() && others.iter().any(is_repeated) {
+            return false;
+        }
+
+        drop_repeated(&mut cause.because, others);
+        cause.weight != Weight::Summary || !cause.because.is_empty()
+    });
+}
+
+fn has_cause(tree: &[Cause], wanted: &Cause) -> bool {
+    tree.iter().any(|cause| {
+        (cause.objects == wanted.objects && cause.what == wanted.what) || has_cause(&cause.because, wanted)
+    })
 }
 
 fn verbatim(texts: &[Text]) -> Vec<String> {

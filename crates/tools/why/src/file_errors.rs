@@ -5,58 +5,188 @@ use std::path::Path;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::volumes;
 use serde_json::{Value, json};
+use small_code::StableSort;
 
 use crate::advice::{Name, advice};
+use crate::cause_kind::CauseKind;
 use crate::evidence::Request;
 use crate::explanation::Cause;
-use crate::logs::mentions;
+use crate::log_lines::mentions;
+use crate::logs::Failure;
 use crate::remedy::Effect;
 use crate::snapshot::MAX_PARTS;
 use crate::subject::ContainerSubject;
-use crate::{similar, sources};
+use crate::text::Text;
+use crate::{dependencies, similar, sources};
 
-const MISSING_FILE: [&str; 7] =
-    ["no such file", "not found", "enoent", "cannot find", "can't open", "does not exist", "missing"];
-const INVALID_CONTENTS: [&str; 7] =
-    ["syntax", "pars", "unexpected", "invalid", "unknown", "not allowed", "not terminated"];
+/// The most paths of one error that are tried.
+const MAX_PATHS: usize = 8;
+/// The words of the C library, and the names of errors and exceptions. The first match applies: Java reports any failure to
+/// open a file as a `FileNotFoundException`.
+const WORDS: [(CauseKind, &[&str]); 6] = [
+    (CauseKind::ReadOnly, &["read-only file", "erofs", "readonlyfilesystem"]),
+    (
+        CauseKind::Denied,
+        &[
+            "permission denied",
+            "not permitted",
+            "eacces",
+            "permissions",
+            "accessdenied",
+            "is denied",
+            "not writ",
+            "wrong ownership",
+        ],
+    ),
+    (CauseKind::NotAFile, &["is a directory", "not a directory", "eisdir"]),
+    (
+        CauseKind::MissingFile,
+        &[
+            "no such file",
+            "nosuchfile",
+            "not found",
+            "filenotfound",
+            "enoent",
+            "not find",
+            "can't open",
+            "does not exist",
+            "missing",
+        ],
+    ),
+    (CauseKind::FullVolume, &["no space left", "enospc"]),
+    (
+        CauseKind::InvalidFile,
+        &[
+            "syntax",
+            "pars",
+            "unexpected",
+            "invalid",
+            "unknown",
+            "not allowed",
+            "not terminated",
+            "bad directive",
+            "unresolved config",
+        ],
+    ),
+];
+/// Programs that walk a tree or read the kernel's files are refused some of these as a matter of course.
+const OFTEN_DENIED: [&str; 3] = ["/lost+found", "/proc/", "/sys/"];
 
-/// An error with the path that it names.
+/// An error with one of the paths that it names.
 struct FileError<'a> {
     container: &'a ContainerSubject<'a>,
+    error: Failure<'a>,
+    /// Empty if it names none.
     path: &'a str,
     /// The innermost mount that contains the path.
     mount: Option<&'a Value>,
 }
 
-/// The last path in an error, since the first may be that of the program that reports it. Empty if there is none.
-pub fn named_path(line: &str) -> &str {
-    let mut words = line.split(|letter: char| letter.is_whitespace() || "\"'`:,()\\=".contains(letter));
-    words.rfind(|word| word.len() > 1 && word.starts_with('/') && !word.starts_with("//")).unwrap_or_default()
+/// The paths of the files that an error is about, from the last.
+pub fn named_paths(text: &str) -> Vec<&str> {
+    paths_in(text, false)
 }
 
-pub fn explain(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
-    let path = named_path(line);
-    let error = FileError { container, path, mount: container.mount_containing(path) };
+/// A position is a path with a line's number, or the script that reports the error. Only a syntax error is about that file.
+fn paths_in(text: &str, with_positions: bool) -> Vec<&str> {
+    let mut paths = Vec::new();
+    for word in text.split(|letter: char| letter.is_whitespace() || "\"'`,;()[]\\=".contains(letter)) {
+        // The rest of a URL looks like a path.
+        let word = word.strip_prefix("file://").unwrap_or(word);
+        let mut parts = word.split(':').skip_while(|part| !part.starts_with('/'));
+        let Some(path) = parts.next().filter(|path| path.len() > 1 && !path.starts_with("//")) else {
+            continue;
+        };
 
-    if mentions(line, &["read-only file system"]) {
-        error.read_only()
-    } else if mentions(line, &["permission denied", "not permitted", "eacces", "permissions"]) {
-        error.denied()
-    } else if mentions(line, &["is a directory", "not a directory", "eisdir"]) {
-        misspelled_sub_path(container).or_else(|| error.directory())
-    } else if mentions(line, &MISSING_FILE) {
-        error.not_found()
-    } else if mentions(line, &["no space left"]) {
-        full_volume(container, path)
-    } else if mentions(line, &INVALID_CONTENTS) {
-        let source = sources::of_volume(error.volume()).into_iter().next()?;
-        Some(Cause::new(text!("{} comes from {}", path, source.label())).fix("Correct it there."))
-    } else {
-        None
+        let has_line = parts.next().is_some_and(|line| line.parse::<u32>().is_ok());
+        if with_positions || !has_line {
+            paths.push(path.trim_end_matches('.'));
+        }
     }
+
+    let is_reporter =
+        paths.len() > 1 && text.strip_prefix(paths[0]).is_some_and(|rest| rest.starts_with(": "));
+    paths.drain(..usize::from(is_reporter && !with_positions));
+    paths.into_iter().rev().take(MAX_PATHS).collect()
+}
+
+pub fn explain(container: &ContainerSubject<'_>, error: Failure<'_>) -> Option<Cause> {
+    let (kind, _) = WORDS.into_iter().find(|(_, words)| mentions(error.text, words))?;
+    let mut paths = paths_in(error.text, kind == CauseKind::InvalidFile);
+    if paths.is_empty() && kind != CauseKind::InvalidFile {
+        paths.push("");
+    }
+
+    // Some servers call their one file just "the configuration".
+    let is_assumed = paths.is_empty() && mentions(error.text, &["config", "directive"]) && !error.needs_match;
+    if is_assumed {
+        paths.extend(container.command_line().into_iter().flat_map(named_paths).take(MAX_PATHS));
+    }
+
+    let mut errors = Vec::from_iter(paths.into_iter().map(|path| FileError {
+        container,
+        error,
+        path,
+        mount: container.mount_containing(path),
+    }));
+    if kind == CauseKind::Denied {
+        errors.stable_sort_by_key(|error| !error.is_on_writable_volume());
+    }
+
+    let cause = errors.iter().find_map(|error| error.cause(kind))?;
+    Some(Cause { kind, is_guess: cause.is_guess || is_assumed, ..cause })
 }
 
 impl FileError<'_> {
+    fn cause(&self, kind: CauseKind) -> Option<Cause> {
+        if self.error.needs_match && !self.matches_spec(kind) {
+            return None;
+        }
+
+        match kind {
+            CauseKind::ReadOnly => self.read_only(),
+            CauseKind::Denied => self.denied(),
+            CauseKind::NotAFile => misspelled_sub_path(self.container).or_else(|| self.directory()),
+            CauseKind::MissingFile => self.not_found(),
+            CauseKind::FullVolume => self.full_volume(),
+            _ => {
+                let source = sources::of_volume(self.volume()).into_iter().next()?;
+                let cause = Cause::new(text!("{} comes from {}", self.path, source.label()));
+                Some(self.container.pod.then_restart(cause.fix("Correct it there.")))
+            }
+        }
+    }
+
+    /// Whether the spec has a part in this error, so that it is not just a client's.
+    fn matches_spec(&self, kind: CauseKind) -> bool {
+        match kind {
+            CauseKind::ReadOnly => !self.path.is_empty(),
+            CauseKind::Denied => {
+                (self.mount.is_some() || self.is_in_settings())
+                    && !OFTEN_DENIED.iter().any(|part| self.path.contains(part))
+            }
+            CauseKind::NotAFile => self.mount.is_some_and(|mount| mount["mountPath"] == self.path),
+            _ => !self.error.is_about_request,
+        }
+    }
+
+    /// Whether the container's command or environment has the path.
+    fn is_in_settings(&self) -> bool {
+        let variables = dependencies::environment(self.container);
+        let mut settings =
+            self.container.command_line().into_iter().chain(variables.values().map(String::as_str));
+        !self.path.is_empty() && settings.any(|setting| setting.contains(self.path))
+    }
+
+    /// Clients request files that are in no volume.
+    fn may_be_needed(&self) -> bool {
+        !self.error.needs_match || self.is_in_settings()
+    }
+
+    fn is_on_writable_volume(&self) -> bool {
+        self.mount.is_some() && sources::of_volume(self.volume()).is_empty()
+    }
+
     fn volume(&self) -> &Value {
         self.mount.map_or(&Value::Null, |mount| self.container.volume_of(mount))
     }
@@ -103,7 +233,18 @@ impl FileError<'_> {
     fn denied(&self) -> Option<Cause> {
         let container = self.container;
         let volume = self.volume();
-        let user = container.security("runAsUser").as_i64().filter(|user| *user != 0);
+        let (user, origin) = match container.security("runAsUser").as_i64() {
+            Some(user) => (Some(user), "runAsUser"),
+            None => (container.status["user"]["linux"]["uid"].as_i64(), "the USER of its image"),
+        };
+        let user = user.filter(|user| *user != 0);
+
+        // Databases, SSH and cloud APIs use the same words.
+        let is_of_other_system = mentions(self.error.text, &["denied for ", "denied to ", "(publickey"])
+            || !mentions(self.error.text, &["permission denied", "not permitted", "eacces"]);
+        if self.path.is_empty() && is_of_other_system {
+            return None;
+        }
 
         for field in ["configMap", "secret", "projected"] {
             if let Some(mode) = volume[field]["defaultMode"].as_i64() {
@@ -112,7 +253,15 @@ impl FileError<'_> {
         }
 
         if let Some(user) = user {
-            let cause = Cause::new(text!("it runs as user {} (runAsUser), who lacks that permission", user));
+            let cause = Cause::new(text!(
+                "it runs as user {} ({}), who lacks that permission",
+                user,
+                Text::from(origin)
+            ));
+            let has_pvc = container
+                .mounts()
+                .iter()
+                .any(|mount| container.volume_of(mount)["persistentVolumeClaim"].is_object());
             return Some(cause.fix(match self.mount {
                 Some(_) if self.is_on_host_path() => {
                     "Change the owner of the hostPath directory: fsGroup does not apply to it."
@@ -121,6 +270,9 @@ impl FileError<'_> {
                     "Change the files' owner or mode in an init container: the pod's fsGroup has not given it access."
                 }
                 Some(_) => "Set the pod's fsGroup, or change the files' owner in an init container.",
+                None if self.path.is_empty() && has_pvc => {
+                    "If it writes to its PVC, set the pod's fsGroup, or change the files' owner in an init container."
+                }
                 None => "Mount an emptyDir where it writes, or use an image that is built for this user.",
             }));
         }
@@ -186,6 +338,11 @@ impl FileError<'_> {
         let directory = mount.str_field("mountPath");
 
         let Some(source) = sources::of_volume(self.volume()).first().copied() else {
+            // A socket comes from a server that has not started, and never from the image.
+            let is_socket = path.ends_with(".sock") || mentions(self.error.text, &["unix", "socket"]);
+            if is_socket || !self.may_be_needed() {
+                return None;
+            }
             let cause = text!(
                 "the volume {} is mounted at {}, lacks that file, and hides what the image has there",
                 mount.str_field("name"),
@@ -208,7 +365,8 @@ impl FileError<'_> {
             files = sources::keys(&object);
         }
         if files.contains(&file) || mount["subPath"].is_string() {
-            return missing_interpreter(path, object["data"][file].str_or_empty());
+            return missing_interpreter(path, object["data"][file].str_or_empty())
+                .map(|cause| pod.then_restart(cause));
         }
 
         let cause = Cause::new(text!(
@@ -217,10 +375,34 @@ impl FileError<'_> {
             source.label(),
             similar::list(&files)
         ));
-        Some(match similar::closest(file, &files) {
+        Some(pod.then_restart(match similar::closest(file, &files) {
             Some(similar) => cause.fix(advice!("Rename {} to the file that the application reads, or change that path.", Name::new(similar))),
+            None if !self.may_be_needed() => return None,
             None => cause.fix("The mount hides the image's files in that directory. Add the file, or mount single files with subPath."),
-        })
+        }))
+    }
+
+    fn full_volume(&self) -> Option<Cause> {
+        let mounts = if self.path.is_empty() {
+            self.container.mounts()
+        } else {
+            self.mount.map_or(&[][..], std::slice::from_ref)
+        };
+        for volume in mounts.iter().map(|mount| self.container.volume_of(mount)) {
+            let Some(limit) = volume["emptyDir"]["sizeLimit"].as_str() else { continue };
+            let cause = Cause::new(text!(
+                "its emptyDir {} has reached its sizeLimit of {}",
+                volume.str_field("name"),
+                limit
+            ));
+            return Some(cause.guess().fix("Raise the sizeLimit."));
+        }
+
+        // PostgreSQL names a segment without its directory.
+        if !self.path.starts_with("/dev/shm") && !mentions(self.error.text, &["shared memory"]) {
+            return None;
+        }
+        Some(Cause::new("/dev/shm has only 64Mi").fix("Mount an emptyDir with the medium Memory there."))
     }
 
     /// A volume that has the file, or may have it, but is not mounted where the container looks.
@@ -279,24 +461,6 @@ fn missing_interpreter(path: &str, script: &str) -> Option<Cause> {
             .guess()
             .fix("Use one that it has, such as /bin/sh."),
     )
-}
-
-fn full_volume(container: &ContainerSubject<'_>, path: &str) -> Option<Cause> {
-    for mount in container.mounts() {
-        let volume = container.volume_of(mount);
-        let Some(limit) = volume["emptyDir"]["sizeLimit"].as_str() else { continue };
-        let cause = Cause::new(text!(
-            "its emptyDir {} has reached its sizeLimit of {}",
-            volume.str_field("name"),
-            limit
-        ));
-        return Some(cause.guess().fix("Raise the sizeLimit."));
-    }
-
-    if !path.starts_with("/dev/shm") {
-        return None;
-    }
-    Some(Cause::new("/dev/shm has only 64Mi").fix("Mount an emptyDir with the medium Memory there."))
 }
 
 /// A subPath that its ConfigMap lacks. The kubelet mounts an empty directory for it, and reports nothing.

@@ -16,7 +16,7 @@ use crate::evidence::Evidence;
 use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
 use crate::pruning::{self, MAX_EXPLANATION_BYTES};
 use crate::reader::{self, BuiltInResource, ResourcePath};
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Verb};
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
 use crate::text::Quoted;
@@ -98,7 +98,7 @@ fn skipped(object: &Value) -> Explanation {
     ));
     let cause = cause
         .fix("Name an object to have it explained.")
-        .command(Effect::Inspects, remedy::on("skiff why", object));
+        .command(Effect::Inspects, remedy::suggest(Verb::Explain, object));
     Explanation { state: "was not examined".into(), causes: vec![cause], ..Explanation::about(object) }
 }
 

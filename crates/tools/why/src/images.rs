@@ -5,7 +5,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::explanation::{Cause, Reference};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::remedy::Effect;
 use crate::similar;
 use crate::snapshot::MAX_PARTS;

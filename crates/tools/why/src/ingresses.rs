@@ -5,6 +5,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::advice::{Name, advice};
+use crate::cause_kind::CauseKind;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis};
 use crate::policy_path::{self, Peer};
@@ -92,11 +93,10 @@ fn no_address(snapshot: &ClusterSnapshot, ingress: &Value) -> Cause {
     let install = "Install an ingress controller, or check that it is running.";
 
     let cause = match (class_of(ingress), &classes) {
-        (Some(class), Some(classes)) if !classes.contains(&class) => Cause::new(text!(
-            "IngressClass {} does not exist; the cluster has: {}",
-            class,
-            similar::list(classes)
-        )),
+        (Some(class), Some(classes)) if !classes.contains(&class) => {
+            Cause::new(text!("IngressClass {} does not exist", class))
+                .listing(text!("the cluster has: {}", similar::list(classes)))
+        }
         (Some(class), _) => {
             let cause =
                 Cause::new(text!("no controller of IngressClass {} has assigned it an address", class));
@@ -279,7 +279,9 @@ fn tls_cause(snapshot: &ClusterSnapshot, ingress: &Value, tls: &Value) -> Option
 fn unusable_tls_secret(snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> Option<Cause> {
     if SECRET.is_missing(snapshot, namespace, name) {
         let missing = sources::missing(snapshot, namespace, SECRET, name);
-        return Some(Cause::new("it has no TLS certificate").because(vec![missing]));
+        return Some(
+            Cause::new("it has no TLS certificate").of_kind(CauseKind::NoCertificate).because(vec![missing]),
+        );
     }
 
     // Upstream's `ValidateSecret` requires both keys in a Secret of this type, so only others are read.

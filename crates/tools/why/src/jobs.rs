@@ -9,7 +9,7 @@ use small_code::StableSort;
 use crate::advice::advice;
 use crate::conditions::condition;
 use crate::explanation::{Cause, Diagnosis};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
 use crate::subject::{PodSubject, START_SECONDS};

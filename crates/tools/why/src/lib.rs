@@ -6,7 +6,7 @@
 //! Only the standard API is required, and an explanation changes nothing.
 //!
 //! `rules` selects by kind. `workloads` and `jobs` lead to `pods`, and those to `scheduling` or `containers`, whose errors
-//! `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
+//! `logs` finds and `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
 //! `local_volumes` adds what concerns local-path volumes to the rules for nodes, pods and PVCs.
 //!
 //! A rule states a cause as a [`Text`], in which what others wrote is [`Quoted`], and its remedy as [`Advice`], which cannot hold
@@ -29,6 +29,7 @@ mod addresses;
 mod admission;
 mod advice;
 mod autoscalers;
+mod cause_kind;
 mod changes;
 mod cluster;
 pub mod command;
@@ -54,6 +55,8 @@ mod ingresses;
 mod jobs;
 mod kubeconfig;
 mod local_volumes;
+mod log_causes;
+mod log_lines;
 mod logs;
 mod metering;
 mod missing_data;
@@ -91,9 +94,12 @@ mod suspects;
 mod tree;
 mod unseen;
 mod users;
+mod variables;
 mod workloads;
 
 pub use advice::Advice;
+pub use cause_kind::CauseKind;
+pub use dependencies::AddressOrigin;
 pub use evidence::Evidence;
 pub use explanation::{Cause, Explanation, Severity};
 pub use ingresses::{
@@ -106,7 +112,7 @@ pub use policy_path::stable_labels;
 pub use query::{ObjectQuery, explain_object, explain_problems, explain_unhealthy};
 pub use reach::explain_connection;
 pub use reader::{ResourcePath, discover, read_health};
-pub use remedy::{Command, Effect};
+pub use remedy::{Action, Command, Effect, Verb, select_cluster};
 pub use requests::{Error, read as read_json, read_text};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView, decode_as};

@@ -1,9 +1,10 @@
-//! Reads the end of a container's log, and finds the line that matters.
+//! Reads the end of a container's log, and finds the message that matters.
 
 use api_machinery::untrusted_json;
 
 use crate::evidence::Request;
 use crate::explanation::Cause;
+use crate::log_lines::{self, Level, Role, mentions, start_of};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
 
@@ -11,73 +12,14 @@ use crate::text::{Quoted, Text};
 const TAIL_LINES: usize = 400;
 const MAX_LOG_BYTES: &str = "131072";
 /// Of a container that seems healthy, only what it keeps saying matters.
-const RECENT_LINES: &str = "4";
+const RECENT_MESSAGES: usize = 4;
+const RECENT_LINES: &str = "80";
 const RECENT_SECONDS: &str = "90";
 const MAX_QUOTED_CHARACTERS: usize = 400;
-/// Only so much of a line or a message is searched.
-const MAX_SEARCHED_BYTES: usize = 4 << 10;
-
-/// Words of a failed connection, in lower case.
-pub const CONNECTION_ERRORS: [&str; 24] = [
-    "refused",
-    "timed out",
-    "timeout",
-    "timedout",
-    "bad address",
-    "no such host",
-    "resolve",
-    "nxdomain",
-    "enotfound",
-    "eai_again",
-    "unknownhost",
-    "unknown host",
-    "service not known",
-    "name resolution",
-    "host not found",
-    "translate host",
-    "unreachable",
-    "no route",
-    "t connect",
-    "t reach",
-    "to connect",
-    "not reachable",
-    "can't find",
-    "no servers could",
-];
-/// Words that say what is wrong, and not only that something is.
-const SPECIFIC: [&str; 24] = [
-    "denied",
-    "not permitted",
-    "no such file",
-    "not found",
-    "read-only",
-    "in use",
-    "not set",
-    "must be",
-    "required",
-    "missing",
-    "invalid",
-    "unknown",
-    "unrecognized",
-    "unexpected",
-    "forbidden",
-    "unauthorized",
-    "authentication",
-    "no space",
-    "out of memory",
-    "outofmemory",
-    "a directory",
-    "does not exist",
-    "no module",
-    "x509",
-];
-const FATAL: [&str; 6] = ["fatal", "panic:", "emerg", "critical", "caused by", "uncaught"];
-const ERROR: [&str; 8] =
-    ["error", "exception", "fail", "cannot ", "can't ", "could not", "couldn't", "unable to"];
-/// Words of lines that only announce the end.
-const EPILOGUE: [&str; 7] =
-    ["shutting down", "exiting", "exit code", "exit status", "npm err", "see above", "--help"];
-const HARMLESS_LEVELS: [&str; 6] = ["info", "debug", "trace", "notice", "warn", "warning"];
+/// The most lines of one message. An indented dump of settings has any number.
+const MAX_MESSAGE_LINES: usize = 12;
+/// So many messages on either side of an error may be part of it.
+const NEIGHBOURS: usize = 3;
 
 /// Which part of a log to read.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -86,14 +28,86 @@ pub enum Part {
     LastExit,
     /// The end of the current run.
     Current,
-    /// The last few lines of the current run, if they are recent.
+    /// The last few messages of the current run, if they are recent.
     Recent,
 }
 
-/// The lines of a log, without empty ones and colours.
+/// The messages of a log, without empty lines and colours.
 #[derive(Default)]
 pub struct Log {
+    messages: Vec<Message>,
+}
+
+/// An error for which rules look for a cause in the container's spec.
+#[derive(Clone, Copy, Default)]
+pub struct Failure<'a> {
+    pub text: &'a str,
+    /// See [`Message::frame`].
+    pub frame: &'a str,
+    /// Whether the container seems healthy. Its errors may then be those of its clients, so a cause counts only if the error
+    /// names something of the spec.
+    pub needs_match: bool,
+    /// Whether it concerns one request to a web server.
+    pub is_about_request: bool,
+}
+
+/// What a program has written at once: a line, and those that go on with it.
+pub struct Message {
+    /// Without stack frames.
     lines: Vec<String>,
+    /// The line that best says what went wrong.
+    key: usize,
+    score: u8,
+    /// The stack frame just before it, which in Python is the call that has failed.
+    pub frame: String,
+}
+
+impl Message {
+    pub fn key_line(&self) -> &str {
+        self.lines[self.key].trim()
+    }
+
+    /// What rules search.
+    pub fn text(&self) -> String {
+        let lines = Vec::from_iter(self.lines.iter().map(|line| log_lines::without_request(line)));
+        start_of(&lines.join("\n")).to_owned()
+    }
+
+    pub fn level(&self) -> Level {
+        log_lines::level(&self.lines[0])
+    }
+
+    fn is_failed_connection(&self) -> bool {
+        self.lines.iter().any(|line| log_lines::is_failed_connection(line))
+    }
+
+    fn reports_error(&self) -> bool {
+        self.score > 0 || self.is_failed_connection()
+    }
+
+    fn push(&mut self, line: String) {
+        let score = log_lines::score(&line);
+        if score > self.score {
+            self.score = score;
+            self.key = self.lines.len();
+        }
+        self.lines.push(line);
+    }
+
+    /// Its key line as a cause.
+    pub fn quote(&self) -> Cause {
+        let line = self.key_line();
+        // Of a Status of the API server, only the message matters.
+        let status = untrusted_json::from_str::<serde_json::Value>(line)
+            .ok()
+            .filter(|parsed| parsed["kind"] == "Status");
+        let line = status.as_ref().and_then(|status| status["message"].as_str()).unwrap_or(line);
+
+        let start: String = line.chars().take(MAX_QUOTED_CHARACTERS).collect();
+        let rest = if start.len() < line.len() { "..." } else { "" };
+        let verb = Text::from(if self.score > 0 { "says" } else { "ends with" });
+        Cause::new(text!("its log {}: {}", verb, Quoted::new(&(start + rest))))
+    }
 }
 
 impl Log {
@@ -106,8 +120,10 @@ impl Log {
         let request = request.with("limitBytes", MAX_LOG_BYTES);
         let read = |request| Some(Log::parse(pod.snapshot.evidence.get(request)?.as_str()?));
         if part == Part::Recent {
-            return read(request.with("tailLines", RECENT_LINES).with("sinceSeconds", RECENT_SECONDS))
-                .unwrap_or_default();
+            let recent = request.with("tailLines", RECENT_LINES).with("sinceSeconds", RECENT_SECONDS);
+            let mut log = read(recent).unwrap_or_default();
+            log.messages.drain(..log.messages.len().saturating_sub(RECENT_MESSAGES));
+            return log;
         }
 
         let current = request.with("tailLines", &TAIL_LINES.to_string()).needed_as("logs");
@@ -120,137 +136,96 @@ impl Log {
         let [first, second] =
             if container.running_seconds().is_some() { [previous, current] } else { [current, previous] };
         match read(first) {
-            Some(log) if log.lines.is_empty() && container.restarts() > 0 => read(second).unwrap_or_default(),
+            Some(log) if log.messages.is_empty() && container.restarts() > 0 => {
+                read(second).unwrap_or_default()
+            }
             log => log.unwrap_or_default(),
         }
     }
 
     fn parse(text: &str) -> Log {
-        let last = text.lines().rev().take(TAIL_LINES).map(|line| without_colours(start_of(line)));
-        let mut lines: Vec<String> = last.filter(|line| !line.trim().is_empty()).collect();
-        lines.reverse();
-        Log { lines }
+        let last = text.lines().rev().take(TAIL_LINES).map(|line| log_lines::without_colours(start_of(line)));
+        let lines = Vec::from_iter(last.filter(|line| !line.trim().is_empty()));
+
+        let mut messages: Vec<Message> = Vec::new();
+        let mut frame = "";
+        let mut previous = "";
+        for line in lines.iter().rev() {
+            match (log_lines::role(line, previous), messages.last_mut()) {
+                // Carets only point into the line above.
+                (Role::Frame, _) if !line.contains(char::is_alphabetic) => {}
+                (Role::Frame, _) => frame = line,
+                (Role::Continuation, Some(message)) if message.lines.len() < MAX_MESSAGE_LINES => {
+                    message.push(line.clone());
+                }
+                _ => {
+                    let frame = std::mem::take(&mut frame).to_owned();
+                    let mut message = Message { lines: Vec::new(), key: 0, score: 0, frame };
+                    message.push(line.clone());
+                    messages.push(message);
+                }
+            }
+            previous = line;
+        }
+        Log { messages }
     }
 
-    /// The line that best says what went wrong, if any reports an error. Of equal ones it is the last.
-    pub fn error(&self) -> Option<&str> {
-        let best = self.lines.iter().max_by_key(|line| score(line))?;
-        (score(best) > 0).then(|| best.trim())
+    /// The position of the message that best says what went wrong, or else of the last. Of equal errors it is the last.
+    fn key_position(&self) -> Option<usize> {
+        let rank = |message: &Message| {
+            (message.score, message.score > 0 && log_lines::is_specific(message.key_line()))
+        };
+        (0..self.messages.len()).max_by_key(|position| rank(&self.messages[*position]))
     }
 
-    /// The error, or else the last line.
-    pub fn key_line(&self) -> Option<&str> {
-        self.error().or_else(|| self.lines.last().map(|line| line.trim()))
+    pub fn key_message(&self) -> Option<&Message> {
+        self.messages.get(self.key_position()?)
     }
 
-    /// Whether one of its last two lines is an error. If more follows, the application has recovered.
+    pub fn has_error(&self) -> bool {
+        self.messages.iter().any(|message| message.score > 0)
+    }
+
+    /// The messages around the key one, the nearest first, if that does not say what is wrong.
+    pub fn neighbours(&self) -> Vec<&Message> {
+        let Some(key) = self.key_position().filter(|_| self.has_error()) else { return Vec::new() };
+        let line = self.messages[key].key_line();
+        if log_lines::is_specific(line) {
+            return Vec::new();
+        }
+
+        // Redis gives its reason as a warning. Before an error of its own, a warning is about something else.
+        let least = if log_lines::is_epilogue(line) { Level::Warning } else { Level::Error };
+        let positions =
+            (1..=NEIGHBOURS).flat_map(|distance| [key.checked_sub(distance), Some(key + distance)]);
+        let messages = positions.filter_map(|position| self.messages.get(position?));
+        messages.filter(|message| message.level() >= least).collect()
+    }
+
+    /// Whether one of its last two messages is an error. If more follows, the application has recovered.
     pub fn ends_with_error(&self) -> bool {
-        match self.lines.as_slice() {
-            [.., last] if reports_error(last) => true,
+        match self.messages.as_slice() {
+            [.., last] if last.reports_error() => true,
             [.., before, last] => {
-                reports_error(before)
-                    && !mentions(last, &["connected", "ready", "success", "listening", "started"])
+                before.reports_error()
+                    && !mentions(last.key_line(), &["connected", "ready", "success", "listening", "started"])
             }
             _ => false,
         }
     }
 
-    /// Whether more than one line reports an error.
+    /// Whether more than one message reports an error.
     pub fn repeats_errors(&self) -> bool {
-        self.lines.iter().filter(|line| reports_error(line)).nth(1).is_some()
+        self.messages.iter().filter(|message| message.reports_error()).nth(1).is_some()
     }
 
-    /// The last lines that report a failed connection.
-    pub fn connection_errors(&self) -> Vec<&str> {
-        let last = self.lines.iter().rev().take(4).map(String::as_str);
-        self.error().into_iter().chain(last).filter(|line| mentions(line, &CONNECTION_ERRORS)).collect()
+    /// The key message and the last ones, as far as they report a failed connection.
+    pub fn connection_errors(&self) -> String {
+        let last = self.messages.iter().rev().take(RECENT_MESSAGES);
+        let errors =
+            self.key_message().into_iter().chain(last).filter(|message| message.is_failed_connection());
+        Vec::from_iter(errors.map(Message::text)).join("\n")
     }
-
-    /// The key line as a cause.
-    pub fn quote(&self) -> Option<Cause> {
-        let line = self.key_line()?;
-        // Of a Status of the API server, only the message matters.
-        let status = untrusted_json::from_str::<serde_json::Value>(line)
-            .ok()
-            .filter(|parsed| parsed["kind"] == "Status");
-        let line = status.as_ref().and_then(|status| status["message"].as_str()).unwrap_or(line);
-
-        let start: String = line.chars().take(MAX_QUOTED_CHARACTERS).collect();
-        let rest = if start.len() < line.len() { "..." } else { "" };
-        let verb = Text::from(if self.error().is_some() { "says" } else { "ends with" });
-        Some(Cause::new(text!("its log {}: {}", verb, Quoted::new(&(start + rest)))))
-    }
-}
-
-/// The part of a line or a message that rules search.
-pub fn start_of(text: &str) -> &str {
-    &text[..text.floor_char_boundary(MAX_SEARCHED_BYTES)]
-}
-
-/// Whether a text has one of these words, which are in lower case.
-pub fn mentions(text: &str, words: &[&str]) -> bool {
-    let text = start_of(text).to_lowercase();
-    words.iter().any(|word| has_word(&text, word))
-}
-
-/// Settings and counts of zero, such as `timeout=30s` and `0 failed`, report no error.
-fn has_word(text: &str, word: &str) -> bool {
-    text.match_indices(word).any(|(start, _)| {
-        let rest = text[start + word.len()..].trim_start_matches(char::is_alphabetic);
-        let value = rest.strip_prefix(['=', ':']).map(str::trim_start).unwrap_or_default();
-        let is_setting = word == "timeout" && value.starts_with(|letter: char| letter.is_ascii_digit());
-        let is_zero = text[..start].ends_with(" 0 ")
-            || text[..start].ends_with(" no ")
-            || value.split([' ', ',']).next() == Some("0");
-        let is_count = is_zero && ["error", "fail"].contains(&word);
-        !is_setting && !is_count
-    })
-}
-
-fn reports_error(line: &str) -> bool {
-    score(line) > 0 || mentions(line, &CONNECTION_ERRORS)
-}
-
-/// How well a line says what went wrong, from 0 for not at all.
-fn score(line: &str) -> u8 {
-    let lower = line.to_lowercase();
-    let has = |words: &[&str]| words.iter().any(|word| has_word(&lower, word));
-
-    // Stack frames and the options in a usage text are indented.
-    let is_indented = line.starts_with(char::is_whitespace);
-    let frames = ["at ", "file ", "from ", "raise ", "throw ", "/", "-"];
-    if is_indented && frames.iter().any(|start| lower.trim_start().starts_with(start)) {
-        return 0;
-    }
-
-    let is_fatal = has(&FATAL);
-    let is_error = is_fatal || has(&ERROR);
-    let is_specific = has(&SPECIFIC) || has(&CONNECTION_ERRORS);
-    let words = lower.split(|letter: char| !letter.is_ascii_alphabetic()).filter(|word| word.len() > 1);
-    if words.take(4).any(|word| HARMLESS_LEVELS.contains(&word)) {
-        return u8::from(is_error && is_specific);
-    }
-
-    let names_something = line.contains(['\'', '"', '/', '(']);
-    match (is_error, is_specific) {
-        (false, false) => 0,
-        (true, false) if is_indented || has(&EPILOGUE) => 1,
-        (true, false) if is_fatal && !has(&["failed to start", "startup failed", "abort"]) => 4,
-        (true, true) if is_fatal => 5,
-        (_, true) if names_something && (is_error || has(&CONNECTION_ERRORS)) => 4,
-        (true, true) => 3,
-        _ => 2,
-    }
-}
-
-fn without_colours(line: &str) -> String {
-    let mut parts = line.split("\u{1b}[");
-    let mut plain = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(|letter: char| letter.is_ascii_digit() || letter == ';');
-        plain.push_str(rest.strip_prefix('m').unwrap_or(part));
-    }
-    plain
 }
 
 #[cfg(test)]
@@ -271,9 +246,13 @@ mod tests {
             ),
             ("error: plugin not found\nFATAL: licence expired", "FATAL: licence expired"),
             ("12 passed, 0 failed, errors=0, timeout=30s\nbye", "bye"),
+            (
+                "Error: connect ECONNREFUSED\n    at a\n  code: 'ECONNREFUSED',\n}",
+                "Error: connect ECONNREFUSED",
+            ),
             ("starting\ndone\n\n", "done"),
         ] {
-            assert_eq!(Log::parse(log).key_line(), Some(expected));
+            assert_eq!(Log::parse(log).key_message().map(Message::key_line), Some(expected));
         }
     }
 }

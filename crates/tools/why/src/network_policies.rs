@@ -73,7 +73,11 @@ pub(crate) fn causes(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
             } else {
                 text!("Pod {}", full_name(&client.metadata))
             };
-            for direction in [Direction::Egress, Direction::Ingress] {
+            // A namespace that isolates its own pods says nothing about the Services of others.
+            let is_unrelated = !is_pod && client.namespace() != own_namespace;
+            for direction in
+                [Direction::Egress, Direction::Ingress].into_iter().skip(usize::from(is_unrelated))
+            {
                 if let Some(cause) = evaluator.blocking_cause(client, &backends, direction) {
                     causes.push(cause.about(other.clone()));
                 }

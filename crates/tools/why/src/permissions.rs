@@ -6,7 +6,8 @@ use serde_json::Value;
 use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
+use crate::logs::Failure;
 use crate::similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sources::{self, Kind, SERVICE_ACCOUNT};
@@ -84,7 +85,8 @@ pub fn diagnose_binding(snapshot: &ClusterSnapshot, binding: &Value) -> Diagnosi
 }
 
 /// Explains a line of a log in which the API server refuses the pod, or the pod lacks its token.
-pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
+pub fn refusal(container: &ContainerSubject<'_>, error: Failure<'_>) -> Option<Cause> {
+    let line = error.text;
     let pod = container.pod;
     let account = pod.spec()["serviceAccountName"].as_str().unwrap_or("default");
 
@@ -103,7 +105,10 @@ pub fn refusal(container: &ContainerSubject<'_>, line: &str) -> Option<Cause> {
         return Some(cause.fix("Set automountServiceAccountToken to true in the pod."));
     }
 
-    if !line.contains("system:serviceaccount:") || !line.contains(" cannot ") {
+    // A dashboard or a proxy also logs the refusals of its users.
+    if !line.contains(&format!("system:serviceaccount:{}:{account}", pod.namespace()))
+        || !line.contains(" cannot ")
+    {
         return None;
     }
 

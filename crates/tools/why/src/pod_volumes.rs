@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::advice::{Name, advice};
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, pvc_named, uses_pvc};
 use crate::sources::PVC;
@@ -167,6 +167,15 @@ fn unbound_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> O
 
 fn provisioning_failure(claim: &PersistentVolumeClaim, event: &Event) -> Cause {
     let cause = Cause::new(text!("provisioning failed: {}", event_text(event)));
+    if let Some(source) = claim.spec.as_ref().and_then(|spec| spec.data_source.as_ref()) {
+        let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
+        let resource =
+            source.api_group.iter().fold(source.kind.clone(), |kind, group| format!("{kind}.{group}"));
+        let cause = cause.because(vec![Reference::object(&resource, namespace, &source.name)]);
+        return cause.fix(
+            "Its dataSource must be ready, and its StorageClass must have the CSI driver of that source.",
+        );
+    }
     if !mentions(&cause.what.verbatim(), &["access mode", "accessmode", "readwriteonce"]) {
         return cause;
     }

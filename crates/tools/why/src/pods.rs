@@ -9,7 +9,7 @@ use pod_rules::status;
 
 use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::local_volumes::{disk, stranded};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use network_policy::pod::{DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
@@ -11,7 +10,7 @@ use serde_json::{Value, json};
 use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::Cause;
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Suggestion};
 use crate::similar::{self, format_labels};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
 use crate::sockets::Port;
@@ -305,7 +304,7 @@ fn namespace_labels(snapshot: &ClusterSnapshot, name: &str) -> Option<Value> {
     snapshot.evidence.get(Request::get("v1/namespaces", "", name)?)?["metadata"].get("labels").cloned()
 }
 
-fn add_rule(policy: &Value, field: &str, rule: Value) -> ShellCommand {
+fn add_rule(policy: &Value, field: &str, rule: Value) -> Suggestion {
     if policy["spec"][field].is_array() {
         remedy::set_field(policy, &format!("/spec/{field}/-"), rule)
     } else {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::advice::advice;
 use crate::explanation::Cause;
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::remedy::Effect;
 use crate::similar;
 use crate::sockets::{self, Port};
@@ -151,11 +151,8 @@ impl<'a> Probe<'a> {
             return None;
         }
 
-        let cause = Cause::new(text!(
-            "the container has no port named {}; its named ports are: {}",
-            name,
-            similar::list(&names)
-        ));
+        let cause = Cause::new(text!("the container has no port named {}", name))
+            .listing(text!("its named ports are: {}", similar::list(&names)));
         Some(cause.fix("Use the name or number of one of its ports in the probe."))
     }
 

@@ -36,7 +36,7 @@ const OPTIONAL: [BuiltInResource; 5] = [
     BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
 /// Listed for those who may read them, if they are installed. That is not usual enough to report a failure.
-const UNCOMMON: [BuiltInResource; 12] = [
+const UNCOMMON: [BuiltInResource; 15] = [
     BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmcharts" },
     BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmchartconfigs" },
     BuiltInResource { prefix: "apis/rbac.authorization.k8s.io/v1", plural: "rolebindings" },
@@ -44,6 +44,9 @@ const UNCOMMON: [BuiltInResource; 12] = [
     BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "httproutes" },
     BuiltInResource { prefix: "apis/cilium.io/v2", plural: "ciliumnetworkpolicies" },
     BuiltInResource { prefix: "apis/external-secrets.io/v1", plural: "externalsecrets" },
+    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "backendtrafficpolicies" },
+    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "clienttrafficpolicies" },
+    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "securitypolicies" },
     BuiltInResource { prefix: "apis/helm.toolkit.fluxcd.io/v2", plural: "helmreleases" },
     BuiltInResource { prefix: "apis/kustomize.toolkit.fluxcd.io/v1", plural: "kustomizations" },
     BuiltInResource { prefix: "apis/longhorn.io/v1beta2", plural: "volumes" },

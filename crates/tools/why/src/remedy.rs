@@ -33,10 +33,111 @@ pub struct Command {
     pub line: ShellCommand,
     /// What it does.
     pub effect: Effect,
+    /// The same for a program, if the command is one of the common ones.
+    pub action: Option<Box<Action>>,
+}
+
+/// What a command does to one object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Action {
+    /// The operation.
+    pub verb: Verb,
+    /// The object's API version. It may be empty for a built-in kind.
+    pub api_version: String,
+    /// Its kind.
+    pub kind: String,
+    /// Its namespace; empty without one.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+}
+
+/// An operation on an object.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verb {
+    /// A strategic merge patch, or the operations of a JSON patch.
+    Patch(Value),
+    /// Replaces a workload's pods.
+    Restart,
+    /// Goes back to this revision of a workload.
+    RollBack(u64),
+    /// Goes on with a paused rollout.
+    ResumeRollout,
+    /// Sets a workload's replicas.
+    Scale(u32),
+    /// Lets pods onto a node.
+    Uncordon,
+    /// Deletes a pod.
+    DeletePod,
+    /// Undoes the update with this revision in the history.
+    Revert(u64),
+    /// Undoes the deletion with this revision.
+    Recreate(u64),
+    /// Shows the log of a pod's container.
+    Logs {
+        /// Its name.
+        container: String,
+        /// Whether the run before the current one is meant.
+        is_previous: bool,
+    },
+    /// Explains the object.
+    Explain,
+}
+
+/// A command whose effect depends on the cause.
+pub(crate) struct Suggestion {
+    pub line: ShellCommand,
+    pub action: Option<Box<Action>>,
+}
+
+impl From<ShellCommand> for Suggestion {
+    fn from(line: ShellCommand) -> Suggestion {
+        Suggestion { line, action: None }
+    }
+}
+
+/// The command and the action come from one value, so that they do the same.
+pub(crate) fn suggest(verb: Verb, object: &Value) -> Suggestion {
+    let name = object.str_at("/metadata/name");
+    let namespace = object.str_at("/metadata/namespace");
+    let line = match &verb {
+        Verb::Patch(patch) => {
+            let line = on("kubectl patch", object).option("-p", &patch.to_string());
+            if patch.is_array() { line.flag("--type=json") } else { line }
+        }
+        Verb::Restart => on("kubectl rollout restart", object),
+        Verb::RollBack(revision) => {
+            on("kubectl rollout undo", object).flag(&format!("--to-revision={revision}"))
+        }
+        Verb::ResumeRollout => on("kubectl rollout resume", object),
+        Verb::Scale(replicas) => on("kubectl scale", object).flag(&format!("--replicas={replicas}")),
+        Verb::Uncordon => ShellCommand::new("kubectl uncordon").operand(name),
+        Verb::DeletePod => ShellCommand::new("kubectl delete pod").operand(name).in_namespace(namespace),
+        Verb::Revert(revision) | Verb::Recreate(revision) => {
+            on("skiff history", object).flag("--revert").flag(&format!("--change={revision}"))
+        }
+        Verb::Logs { container, is_previous } => {
+            let line = ShellCommand::new("kubectl logs")
+                .operand(name)
+                .option("-c", container)
+                .in_namespace(namespace);
+            if *is_previous { line.flag("--previous") } else { line }
+        }
+        Verb::Explain => on("skiff why", object),
+    };
+
+    let action = Action {
+        verb,
+        api_version: object.str_field("apiVersion").to_owned(),
+        kind: object.str_field("kind").to_owned(),
+        namespace: namespace.to_owned(),
+        name: name.to_owned(),
+    };
+    Suggestion { line, action: Some(Box::new(action)) }
 }
 
 /// A command that acts on an object as `KIND/NAME`.
-pub(crate) fn on(program: &'static str, object: &Value) -> ShellCommand {
+fn on(program: &'static str, object: &Value) -> ShellCommand {
     let mut kind = object.str_field("kind").to_lowercase();
     // A custom kind may have the name of a built-in one.
     if let Some((group, _)) = object.str_field("apiVersion").split_once('/')
@@ -52,13 +153,13 @@ pub(crate) fn on(program: &'static str, object: &Value) -> ShellCommand {
         .in_namespace(object.str_at("/metadata/namespace"))
 }
 
-/// A strategic merge patch.
-pub(crate) fn patch(object: &Value, patch: &Value) -> ShellCommand {
-    on("kubectl patch", object).option("-p", &patch.to_string())
+/// A strategic merge patch, or the operations of a JSON patch.
+pub(crate) fn patch(object: &Value, patch: &Value) -> Suggestion {
+    suggest(Verb::Patch(patch.clone()), object)
 }
 
 /// Sets one field, also in a list that a strategic merge patch would replace or merge by the wrong key.
-pub(crate) fn set_field(object: &Value, pointer: &str, value: Value) -> ShellCommand {
+pub(crate) fn set_field(object: &Value, pointer: &str, value: Value) -> Suggestion {
     // By the time that it is pasted, the index may be another item's, or the list that it creates may exist.
     let parent = pointer.rsplit_once('/').map_or("", |(parent, _)| parent);
     let needs_test = value.is_array() || parent.split('/').any(|step| step.parse::<usize>().is_ok());
@@ -68,11 +169,11 @@ pub(crate) fn set_field(object: &Value, pointer: &str, value: Value) -> ShellCom
         operations.push(json!({"op": "test", "path": parent, "value": object.pointer(parent)}));
     }
     operations.push(json!({"op": "add", "path": pointer, "value": value}));
-    patch(object, &operations.into()).flag("--type=json")
+    patch(object, &operations.into())
 }
 
 /// Adds kubectl's flags that select a cluster.
-pub(crate) fn select_cluster(mut line: ShellCommand, flags: &[String]) -> ShellCommand {
+pub fn select_cluster(mut line: ShellCommand, flags: &[String]) -> ShellCommand {
     let is_helm = matches!(line.arguments()[..], ["helm", ..] | ["env", _, "helm", ..]);
     for flag in flags {
         line = match flag.strip_prefix("--context=") {

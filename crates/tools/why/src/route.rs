@@ -167,7 +167,9 @@ impl Route {
             .map(|(_, own)| own.to_string())
             .collect();
 
-        self.obstacles.push(match find_service(&services, &has_port) {
+        let intended = find_service(&services, &has_port);
+        self.is_target_known = intended.is_some();
+        self.obstacles.push(match intended {
             Some(service) => cause.fix(advice!(
                 "Connect to the Service {}, which has that port.",
                 Name::new(service.str_at("/metadata/name"))
@@ -321,12 +323,8 @@ impl Route {
         };
         self.is_target_known = deletion.is_some() || (fix.is_some() && elsewhere.len() < 2);
 
-        let cause = Cause::new(text!(
-            "Service {} does not exist in namespace {}; its Services are: {}",
-            service,
-            namespace,
-            similar::list(&existing)
-        ));
+        let cause = Cause::new(text!("Service {} does not exist in namespace {}", service, namespace))
+            .listing(text!("its Services are: {}", similar::list(&existing)));
         let fix = fix.unwrap_or_else(|| "Create the Service, or correct the name.".into());
         self.obstacles.push(cause.because(Vec::from_iter(deletion)).fix(fix));
     }
@@ -463,7 +461,8 @@ fn default_port(pod: &PodSubject<'_>, listening: Option<&[(IpAddr, Port)]>) -> O
 pub fn missing_port(service: &Value, wanted: u16) -> Cause {
     let ports = service.array_at("/spec/ports");
     let numbers: Vec<String> = ports.iter().map(|port| port["port"].to_string()).collect();
-    let cause = Cause::new(text!("has no port {}; its ports are: {}", wanted, similar::list(&numbers)));
+    let cause = Cause::new(text!("has no port {}", wanted))
+        .listing(text!("its ports are: {}", similar::list(&numbers)));
 
     for field in ["targetPort", "nodePort"] {
         if let Some(port) = ports.iter().find(|port| port[field] == wanted) {

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_client::ObjectKey;
-use api_machinery::shell::ShellCommand;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{status, taints};
 use scheduler::cache::SchedulerCache;
@@ -16,7 +15,7 @@ use scheduler::reject::{PodConflict, Reject};
 
 use crate::explanation::{Cause, merge_causes};
 use crate::local_volumes::stranded;
-use crate::remedy::Effect;
+use crate::remedy::{self, Effect, Verb};
 use crate::scheduler_cache::build_cache;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
 use crate::subject::PodSubject;
@@ -233,7 +232,8 @@ fn explain_rejection(
     match reject {
         Reject::PreFilter(why) => Cause::new(Quoted::new(why)),
         Reject::Unschedulable => {
-            let uncordon = ShellCommand::new("kubectl uncordon").operand(cache.node_name(slot));
+            let node = serde_json::json!({"kind": "Node", "metadata": {"name": cache.node_name(slot)}});
+            let uncordon = remedy::suggest(Verb::Uncordon, &node);
             Cause::new("is cordoned").fix("Unless it is under maintenance").command(Effect::MayFix, uncordon)
         }
         Reject::Taint => taint_cause(&untolerated_taint(cache, slot, pending)),

@@ -5,6 +5,7 @@ use pod_rules::status;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
+use crate::cause_kind::CauseKind;
 use crate::evidence::Request;
 use crate::explanation::Cause;
 use crate::remedy::{self, Effect};
@@ -74,7 +75,7 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
     let targets: Vec<(&PodSubject<'_>, Port)> =
         pods.iter().filter_map(|pod| Some((pod, target_of(port, pod)?))).collect();
     if targets.is_empty() {
-        return Some(unknown_name(service, index, pods.first()?));
+        return Some(unknown_name(service, index, pods.first()?).of_kind(CauseKind::ClosedPort(own.number)));
     }
 
     let mut refusing: Vec<_> = targets
@@ -107,10 +108,16 @@ pub fn check(service: &Value, index: usize, pods: &[PodSubject<'_>]) -> Option<C
 
     let cause =
         Cause::new(text!("its port {} leads to targetPort {}, which refuses connections", own, target));
-    let cause = Cause { is_guess, ..cause }.because(because);
+    let cause = Cause { is_guess, ..cause }.of_kind(CauseKind::ClosedPort(own.number)).because(because);
 
     let listens_elsewhere = !closed.alternatives.is_empty();
     let published: Vec<Port> = ports.iter().take(MAX_PARTS).filter_map(|port| target_of(port, pod)).collect();
+
+    // Among several ports that work, a declared one that is closed is for a feature that is off.
+    let served = closed.alternatives.iter().filter(|other| published.contains(other)).count();
+    if served > 1 && sockets::declared(pod).iter().any(|(_, declared)| declared == target) {
+        return Some(cause.dormant());
+    }
     closed.alternatives.retain(|other| !published.contains(other));
 
     // Beside a port that works, this one may be switched off, and the open one may be for something else.
@@ -149,12 +156,12 @@ fn unknown_name(service: &Value, index: usize, pod: &PodSubject<'_>) -> Cause {
         .map(|(name, port)| text!("{} ({})", port, if name.is_empty() { "unnamed" } else { name }))
         .collect();
     let cause = Cause::new(text!(
-        "its port {} leads to targetPort {}, but its pods have no {} port of that name; they declare: {}",
+        "its port {} leads to targetPort {}, but its pods have no {} port of that name",
         port["port"],
         port["targetPort"],
-        port["protocol"].as_str().unwrap_or("TCP"),
-        similar::list(&names)
+        port["protocol"].as_str().unwrap_or("TCP")
     ));
+    let cause = cause.listing(text!("they declare: {}", similar::list(&names)));
 
     let ports = service.array_at("/spec/ports");
     let published: Vec<Port> = ports.iter().take(MAX_PARTS).filter_map(|port| target_of(port, pod)).collect();

@@ -136,11 +136,8 @@ pub fn check(pod: &PodSubject<'_>, port: &Port) -> Option<Closed> {
     let cause = if open.is_empty() {
         Cause::new(text!("nothing in the pod listens on port {}, or on any other that can be reached", port))
     } else {
-        Cause::new(text!(
-            "nothing in the pod listens on port {}; it listens on {}",
-            port,
-            similar::list(&others)
-        ))
+        Cause::new(text!("nothing in the pod listens on port {}", port))
+            .listing(text!("it listens on {}", similar::list(&others)))
     };
     Some(Closed { cause, is_silent: open.is_empty(), alternatives: open })
 }

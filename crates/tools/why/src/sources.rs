@@ -6,8 +6,9 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
+use crate::cause_kind::CauseKind;
 use crate::evidence::Request;
-use crate::explanation::Cause;
+use crate::explanation::{Cause, Reference};
 use crate::similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
@@ -226,12 +227,8 @@ pub fn unresolved(snapshot: &ClusterSnapshot, namespace: &str, source: &Source<'
         return None;
     }
 
-    let cause = Cause::new(text!(
-        "{} has no key {}; its keys are: {}",
-        source.label(),
-        source.key,
-        similar::list(&keys)
-    ));
+    let cause = Cause::new(text!("{} has no key {}", source.label(), source.key))
+        .listing(text!("its keys are: {}", similar::list(&keys)));
     Some(match similar::closest(source.key, &keys) {
         Some(similar) => {
             cause.fix(advice!("Refer to the key {}, or add the missing one.", Name::new(similar)))
@@ -251,9 +248,25 @@ pub fn missing(snapshot: &ClusterSnapshot, namespace: &str, kind: Kind, name: &s
         }
     }
 
-    Cause::new(text!("{} {} does not exist", kind.name, name))
-        .because(because)
-        .fix("Create it, or correct the reference to it.")
+    let cause = Cause::new(text!("{} {} does not exist", kind.name, name));
+    let cause = cause.of_kind(if kind == SECRET { CauseKind::MissingSecret } else { CauseKind::Other });
+    if kind == SECRET
+        && let Some(creator) = external_secret_for(snapshot, namespace, name)
+    {
+        let because = vec![Reference::object("externalsecrets.external-secrets.io", namespace, &creator)];
+        return cause
+            .because(because)
+            .fix(advice!("The ExternalSecret {} is to create it.", Name::new(&creator)));
+    }
+    cause.because(because).fix("Create it, or correct the reference to it.")
+}
+
+fn external_secret_for(snapshot: &ClusterSnapshot, namespace: &str, secret: &str) -> Option<String> {
+    let list = snapshot.evidence.get(Request::list("external-secrets.io/v1/externalsecrets", namespace))?;
+    let mut items = list.array_field("items").iter();
+    let creator = items
+        .find(|item| item.pointer("/spec/target/name").unwrap_or(&item["metadata"]["name"]) == secret)?;
+    Some(creator.str_at("/metadata/name").to_owned())
 }
 
 /// What a pod's spec requires and does not exist. Such a pod may still run, but it cannot be created again.

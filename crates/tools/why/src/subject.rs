@@ -1,13 +1,12 @@
 //! A pod or one of its containers, with what rules commonly need to know about it.
 
 use api_client::api::to_json_value;
-use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::{Event, Pod};
 use serde_json::{Value, json};
 
 use crate::explanation::Cause;
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Suggestion, Verb};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
 use crate::{hazards, sources};
@@ -97,6 +96,17 @@ impl<'a> PodSubject<'a> {
 
     /// Adds a restart as the remedy, if the pod would come back.
     pub fn with_restart(&self, cause: Cause) -> Cause {
+        self.restart(cause, "Restart it.")
+    }
+
+    /// Completes a remedy that edits a ConfigMap or Secret. Most programs read those once, and a back-off lasts minutes.
+    pub fn then_restart(&self, mut cause: Cause) -> Cause {
+        let Some(edit) = cause.fix.take() else { return cause };
+        let cause = self.restart(cause, "Then restart it.");
+        Cause { fix: cause.fix.map(|restart| edit.then(&restart)), ..cause }
+    }
+
+    fn restart(&self, cause: Cause, advice: &'static str) -> Cause {
         if !sources::missing_for(self.snapshot, self.namespace(), self.spec()).is_empty() {
             return cause.fix("Restart it only when all that it refers to exists: it would not start now.");
         }
@@ -107,7 +117,7 @@ impl<'a> PodSubject<'a> {
                      replaces it if it is deleted."
                 }
                 "Job" => "Wait for the next start of its container, or the next Job.",
-                _ => "Restart it.",
+                _ => advice,
             });
         };
 
@@ -117,13 +127,20 @@ impl<'a> PodSubject<'a> {
             || strategy["type"] == "OnDelete"
             || strategy["rollingUpdate"]["partition"].as_i64() > Some(0)
             || (workload["kind"] == "StatefulSet" && !self.is_ready());
-        let restart =
-            if is_held { self.delete_command() } else { remedy::on("kubectl rollout restart", workload) };
-        self.warn_of_replacement(cause.fix("Restart it."), workload).command(Effect::MayFix, restart)
+        let restart = if is_held { self.delete_command() } else { remedy::suggest(Verb::Restart, workload) };
+        self.warn_of_replacement(cause.fix(advice), workload).command(Effect::MayFix, restart)
     }
 
-    pub fn delete_command(&self) -> ShellCommand {
-        ShellCommand::new("kubectl delete pod").operand(self.name()).in_namespace(self.namespace())
+    pub fn delete_command(&self) -> Suggestion {
+        self.suggest(Verb::DeletePod)
+    }
+
+    /// The items of a list have no kind.
+    fn suggest(&self, verb: Verb) -> Suggestion {
+        remedy::suggest(
+            verb,
+            &json!({"kind": "Pod", "metadata": {"namespace": self.namespace(), "name": self.name()}}),
+        )
     }
 
     /// States what it costs if `workload` replaces this pod.
@@ -139,10 +156,19 @@ impl<'a> PodSubject<'a> {
     }
 
     /// Adds the command that patches the pod's spec in its workload's template, if it has one.
-    pub fn with_patch(&self, cause: Cause, effect: Effect, spec: &Value) -> Cause {
+    pub fn with_patch(&self, mut cause: Cause, mut effect: Effect, spec: &Value) -> Cause {
         let Some(workload) = self.workload() else { return cause };
-        // A StatefulSet does not replace a pod that is not ready.
-        let effect = if workload["kind"] == "StatefulSet" { Effect::MayFix } else { effect };
+        let is_stateful = workload["kind"] == "StatefulSet";
+        let keeps_pod =
+            workload["spec"]["updateStrategy"]["type"] == "OnDelete" || (is_stateful && !self.is_ready());
+        if keeps_pod {
+            cause = cause
+                .warn("Its controller will not replace this pod, so delete the pod after the following.");
+        }
+        if keeps_pod || is_stateful {
+            effect = Effect::MayFix;
+        }
+
         let patch = remedy::patch(workload, &json!({"spec": {"template": {"spec": spec}}}));
         self.warn_of_replacement(cause, workload).edit(workload, effect, patch)
     }
@@ -230,11 +256,8 @@ impl<'a> ContainerSubject<'a> {
         self.pod.with_patch(cause, effect, &json!({list: [fields]}))
     }
 
-    /// The command that prints the output of its current run, or else of its last one.
-    pub fn logs_command(&self) -> ShellCommand {
-        ShellCommand::new("kubectl logs")
-            .operand(self.pod.name())
-            .option("-c", self.name())
-            .in_namespace(self.pod.namespace())
+    /// The command that prints the output of its latest run, or of the one before.
+    pub fn logs_command(&self, is_previous: bool) -> Suggestion {
+        self.pod.suggest(Verb::Logs { container: self.name().to_owned(), is_previous })
     }
 }

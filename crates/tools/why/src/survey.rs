@@ -5,13 +5,12 @@ use k8s_openapi::jiff::Timestamp;
 use kube::Client;
 use serde_json::Value;
 
-use crate::dependencies;
+use crate::dependencies::{self, AddressOrigin};
 use crate::explanation::{Cause, Explanation};
 use crate::follow::Follower;
 use crate::route::Route;
 use crate::snapshot::ClusterSnapshot;
 use crate::subject::PodSubject;
-use crate::text::Text;
 
 /// Explains any number of objects of a copy that does not change meanwhile.
 pub struct Survey<'a>(Follower<'a>);
@@ -21,8 +20,8 @@ pub struct Survey<'a>(Follower<'a>);
 pub struct Connection {
     /// A host, with its port if that is known.
     pub address: String,
-    /// Where it is set: "from DATABASE_URL".
-    pub origin: Text,
+    /// Where it is set.
+    pub origin: AddressOrigin,
     /// Whether it names something in the cluster, or was probably meant to.
     pub is_target_known: bool,
     /// The namespace and name of the Service to which it leads.

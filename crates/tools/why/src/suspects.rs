@@ -10,9 +10,10 @@ use pod_rules::status;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
+use crate::cause_kind::CauseKind;
 use crate::changes::{self, Change, RECENT_SECONDS};
 use crate::explanation::Cause;
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Verb};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 use crate::sources::{self, Source};
 use crate::subject::{ContainerSubject, PodSubject, START_SECONDS};
@@ -330,15 +331,14 @@ impl<'a> Failure<'a> {
             return None;
         }
 
-        let undo =
-            remedy::on("kubectl rollout undo", deployment).flag(&format!("--to-revision={}", revision(old)?));
+        let undo = remedy::suggest(Verb::RollBack(revision(old)?), deployment);
         let cause = Cause::new(text!(
             "its last rollout began {} ago, and changed:\n{}",
             format_seconds(seconds_ago),
             changes::describe(&fields)
         ));
         let effect = if is_available(old) { Effect::Fixes } else { Effect::MayFix };
-        Some(cause.note().fix("To roll back").edit(deployment, effect, undo))
+        Some(cause.of_kind(CauseKind::Rollout).note().fix("To roll back").edit(deployment, effect, undo))
     }
 }
 

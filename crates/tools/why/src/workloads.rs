@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::conditions::condition;
 use crate::explanation::{Cause, Diagnosis, merge_causes};
-use crate::remedy::{self, Effect};
+use crate::remedy::{self, Effect, Verb};
 use crate::snapshot::ClusterSnapshot;
 use crate::sources::{self, SERVICE};
 use crate::subject::PodSubject;
@@ -88,7 +88,7 @@ pub fn diagnose(snapshot: &ClusterSnapshot, workload: &Value) -> Diagnosis {
 
 fn no_pods_wanted(snapshot: &ClusterSnapshot, workload: &Value) -> Cause {
     if workload["kind"] != "DaemonSet" {
-        let scale = remedy::on("kubectl scale", workload).flag("--replicas=1");
+        let scale = remedy::suggest(Verb::Scale(1), workload);
         let mut cause = Cause::new("it is scaled to 0").dormant().fix("If it is meant to run, start it.");
         if shares_service(snapshot, workload) {
             cause = cause
@@ -120,7 +120,7 @@ fn held_rollout(workload: &Value) -> Option<Cause> {
     if spec["paused"] == true {
         let cause = Cause::new("its rollout is paused, so its pods do not get its latest template");
         let cause = if availability(workload).available == 0 { cause } else { cause.note() };
-        let resume = remedy::on("kubectl rollout resume", workload);
+        let resume = remedy::suggest(Verb::ResumeRollout, workload);
         Some(cause.fix("If that template is ready to be rolled out, resume it.").edit(
             workload,
             Effect::MayFix,

@@ -12,7 +12,7 @@ use super::{command, destination, label, name, namespace};
 use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, object_label};
-use crate::logs::mentions;
+use crate::log_lines::mentions;
 use crate::node_state;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, decode_as, format_bytes, node_named};

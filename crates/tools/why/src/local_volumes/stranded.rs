@@ -6,6 +6,7 @@ use pod_rules::{status, volumes};
 
 use super::{backups, command, destination, label, name, namespace};
 use crate::advice::{Name, advice};
+use crate::cause_kind::CauseKind;
 use crate::explanation::Cause;
 use crate::node_state;
 use crate::remedy::Effect;
@@ -50,7 +51,7 @@ fn scattered_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         let cause = Cause::new(what)
             .fix("Move the pod's volumes to one node.")
             .command(Effect::MayFix, command(Action::Move, claim).option("--to", &home.node));
-        Cause { is_stranded_volume: true, ..cause }.about(label(claim))
+        cause.of_kind(CauseKind::StrandedVolume).about(label(claim))
     };
     elsewhere.map(explain).collect()
 }
@@ -85,7 +86,7 @@ fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, has_waiting_
     } else {
         offer_move(snapshot, claim, &status, what)
     };
-    Some(Cause { is_stranded_volume: true, ..cause })
+    Some(cause.of_kind(CauseKind::StrandedVolume))
 }
 
 fn offer_move(

@@ -54,6 +54,38 @@ const OBJECTS: &str = r#"
 - apiVersion: snapshot.storage.k8s.io/v1
   kind: VolumeSnapshot
   metadata: {name: nightly, namespace: shop, creationTimestamp: "2026-01-01T00:00:00Z"}
+- apiVersion: snapshot.storage.k8s.io/v1
+  kind: VolumeSnapshot
+  metadata: {name: untaken, namespace: flux}
+  status: {boundVolumeSnapshotContentName: content, readyToUse: false}
+- apiVersion: snapshot.storage.k8s.io/v1
+  kind: VolumeSnapshotContent
+  metadata: {name: content, creationTimestamp: "2026-01-01T00:00:00Z"}
+  spec: {driver: absent.example}
+- apiVersion: snapshot.storage.k8s.io/v1
+  kind: VolumeSnapshotClass
+  metadata: {name: fast}
+- apiVersion: kustomize.toolkit.fluxcd.io/v1
+  kind: Kustomization
+  metadata: {name: hen, namespace: flux}
+  spec: {dependsOn: [{name: egg}]}
+  status: &waiting {conditions: [{type: Ready, status: "False", reason: DependencyNotReady}]}
+- apiVersion: kustomize.toolkit.fluxcd.io/v1
+  kind: Kustomization
+  metadata: {name: egg, namespace: flux}
+  spec: {dependsOn: [{name: hen}]}
+  status: *waiting
+- {apiVersion: v1, kind: Secret, metadata: {name: other, namespace: web}}
+- apiVersion: external-secrets.io/v1
+  kind: ExternalSecret
+  metadata: {name: vaulted, namespace: web}
+  spec: {target: {name: login}, secretStoreRef: {kind: ClusterSecretStore, name: vault}}
+  status: {conditions: [{type: Ready, status: "False", reason: SecretSyncedError}]}
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: app, namespace: web}
+  spec: {nodeName: a, containers: [{name: c, envFrom: [{secretRef: {name: login}}]}]}
+  status: {phase: Pending, containerStatuses: [{name: c, state: {waiting: {reason: CreateContainerConfigError}}}]}
 - apiVersion: upgrade.cattle.io/v1
   kind: Plan
   metadata: {name: failed, namespace: shop}
@@ -80,6 +112,10 @@ async fn each_resource_is_followed_to_its_cause() {
         ("shop", "externalsecret/login", "InvalidProviderConfig"),
         ("shop", "volume/thin", "fewer healthy replicas"),
         ("shop", "volumesnapshot/nightly", "Install snapshot-controller"),
+        ("flux", "volumesnapshot/untaken", "absent.example has not begun"),
+        ("flux", "kustomization/hen", "leads back to itself"),
+        ("flux", "kustomization/apps", "Kustomization flux/base: has a problem"),
+        ("web", "pod/app", "InvalidProviderConfig"),
         ("shop", "plan/failed", "JobFailed"),
         ("shop", "backend/limits", "Conflicted"),
     ] {

@@ -1,6 +1,7 @@
 //! Each story in `stories.yaml` has a cluster's objects and the expected explanation of one of them.
 
 mod add_ons;
+mod captured;
 mod chains;
 mod devices;
 mod harm;

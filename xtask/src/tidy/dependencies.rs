@@ -74,6 +74,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "controllers",
             "hollow-node",
             "host",
+            "image-store",
             "import",
             "network-policy",
             "pod-rules",

@@ -41,6 +41,10 @@ pub(crate) struct Manifest {
 
 /// All objects of a file, or its first error, which begins with the line.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
+    parse_with(bytes, |_| {})
+}
+
+fn parse_with(bytes: &[u8], prepare: fn(&mut Value)) -> Result<Manifest> {
     // A failed download or a full disk leaves such a file.
     if bytes.trim_ascii().is_empty() {
         bail!("line 1: the file is empty");
@@ -52,7 +56,7 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     let mut documents = Vec::new();
     for ManifestDocument { line, value, remark } in sources {
         let first = documents.len();
-        collect_documents(value, line, &mut documents)
+        collect_documents(value, line, prepare, &mut documents)
             .map_err(|error| anyhow!("line {line}: {error}{remark}"))?;
         for document in documents[first..].iter_mut() {
             document.remark.clone_from(&remark);
@@ -61,13 +65,18 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Manifest> {
     Ok(Manifest { documents, is_blank })
 }
 
-/// The objects of a file, each after its rank in the order of applying.
-pub fn parse_objects(bytes: &[u8]) -> Result<Vec<(u8, Value)>> {
-    let documents = parse(bytes)?.documents.into_iter();
+/// The objects of a file, each after its rank in the order of applying. `prepare` gets each before it is checked.
+pub fn parse_objects(bytes: &[u8], prepare: fn(&mut Value)) -> Result<Vec<(u8, Value)>> {
+    let documents = parse_with(bytes, prepare)?.documents.into_iter();
     Ok(documents.map(|document| (document.reference.apply_order(), document.body)).collect())
 }
 
-fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document>) -> Result<()> {
+fn collect_documents(
+    mut value: Value,
+    line: usize,
+    prepare: fn(&mut Value),
+    documents: &mut Vec<Document>,
+) -> Result<()> {
     if value.is_null() {
         return Ok(());
     }
@@ -79,7 +88,8 @@ fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document
         && let Some(Value::Array(items)) = value.get_mut("items")
     {
         for (index, item) in std::mem::take(items).into_iter().enumerate() {
-            collect_documents(item, line, documents).map_err(|error| anyhow!("items[{index}]: {error}"))?;
+            collect_documents(item, line, prepare, documents)
+                .map_err(|error| anyhow!("items[{index}]: {error}"))?;
         }
         return Ok(());
     }
@@ -87,6 +97,7 @@ fn collect_documents(mut value: Value, line: usize, documents: &mut Vec<Document
     if documents.len() >= MAX_OBJECTS {
         bail!("the file has more than {MAX_OBJECTS} objects");
     }
+    prepare(&mut value);
     let reference = object_ref(&value)?;
     if let Some(metadata) = value["metadata"].as_object_mut() {
         metadata.retain(|field, _| !SERVER_FIELDS.contains(&field.as_str()));

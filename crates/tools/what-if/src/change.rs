@@ -4,6 +4,7 @@ use serde_json::Value;
 use why::{Piece, Text, text};
 
 use crate::finding::Subject;
+use crate::gitops::{Operation, Sync};
 use crate::release::Release;
 
 /// A change to a cluster.
@@ -20,6 +21,8 @@ pub enum Change {
     },
     /// Installs or upgrades a Helm release.
     Release(Release),
+    /// Rolls a commit out, as Argo CD or Flux does.
+    Sync(Sync),
     /// Powers the nodes off at once, for good.
     Lose(Vec<String>),
     /// Applies objects in this order.
@@ -78,6 +81,15 @@ impl Piece for Change {
             Change::Release(release) if release.is_upgrade => text!("upgrading the release {}", release.name),
             Change::Release(release) => {
                 text!("installing a release of {}", count(release.objects.len(), "object"))
+            }
+            Change::Sync(sync) => {
+                let tasks = sync.waves().flatten();
+                let (pruned, applied): (Vec<_>, Vec<_>) =
+                    tasks.partition(|task| task.operation == Operation::Prune);
+                match pruned.len() + sync.unread.len() {
+                    0 => text!("applying {}", count(applied.len(), "object")),
+                    pruned => text!("applying {} and pruning {}", count(applied.len(), "object"), pruned),
+                }
             }
             Change::Lose(nodes) => text!("losing {}", abbreviate(nodes)),
             Change::Apply { objects, .. } => text!("applying {}", count(objects.len(), "object")),

@@ -2,6 +2,7 @@
 
 use api_machinery::meta;
 use apiserver::storage_keys;
+use clap::ValueEnum;
 use serde_json::Value;
 use why::{Piece, Text, text};
 
@@ -44,6 +45,25 @@ impl Category {
             Category::DeletedVolume => "Deleted volumes",
             Category::Deleted => "Deleted",
             Category::Stopped => "Stopped",
+        }
+    }
+}
+
+/// Harm that the owner of a change has chosen, and may accept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Choice {
+    /// A Service has no pod during a Recreate rollout, or that of a single replica
+    Gaps,
+    /// The change itself removes a route, a port or a Service
+    Removals,
+}
+
+impl Choice {
+    /// Its name in `--accept` and in JSON.
+    pub fn name(self) -> &'static str {
+        match self {
+            Choice::Gaps => "gaps",
+            Choice::Removals => "removals",
         }
     }
 }
@@ -94,6 +114,8 @@ pub struct Finding {
     pub is_harmful: bool,
     /// False if ties in scheduling or something outside the copy decide.
     pub is_certain: bool,
+    /// Set if it is the owner's choice. It is harmful unless that is accepted.
+    pub choice: Option<Choice>,
 }
 
 impl Finding {
@@ -107,6 +129,7 @@ impl Finding {
             seconds: None,
             is_harmful: true,
             is_certain: true,
+            choice: None,
         }
     }
 
@@ -149,7 +172,9 @@ impl Outcome {
             .find(|known| known.category == finding.category && known.subject == finding.subject);
         let Some(known) = same else { return self.findings.push(finding) };
 
-        let is_worse = (finding.is_harmful, finding.is_certain) > (known.is_harmful, known.is_certain);
+        // Other harm must not hide behind a choice, even if it is less certain.
+        let weight = |one: &Finding| (one.is_harmful, one.choice.is_none(), one.is_certain);
+        let is_worse = weight(&finding) > weight(known);
         let lesser = if is_worse { std::mem::replace(known, finding) } else { finding };
         if lesser.effect != known.effect {
             known.reasons.push(text!(
@@ -165,10 +190,13 @@ impl Outcome {
         }
     }
 
-    /// Whether lasting harm to the object has been found already.
+    /// Whether lasting harm to the object has been found already, apart from what its owner has chosen.
     pub fn harms(&self, subject: &Subject) -> bool {
-        self.findings
-            .iter()
-            .any(|finding| finding.is_harmful && finding.seconds.is_none() && finding.subject == *subject)
+        self.findings.iter().any(|finding| {
+            finding.is_harmful
+                && finding.seconds.is_none()
+                && finding.choice.is_none()
+                && finding.subject == *subject
+        })
     }
 }

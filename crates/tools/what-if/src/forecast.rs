@@ -111,6 +111,7 @@ impl Forecast {
         let worst = harms.iter().min_by_key(|finding| {
             (
                 !finding.is_certain,
+                finding.choice.is_some(),
                 finding.category != Category::DeletedVolume,
                 finding.category != Category::Blocked,
                 // Ingresses and clients fail because of a Service.
@@ -118,6 +119,8 @@ impl Forecast {
             )
         });
 
+        let accepted =
+            self.findings.iter().filter(|finding| finding.choice.is_some() && !finding.is_harmful).count();
         match (worst, self.unknowns.first()) {
             (Some(worst), _) if harms.len() > 1 => {
                 text!("{} (and {}).", worst.statement(), count(harms.len() - 1, "more problem"))
@@ -125,6 +128,9 @@ impl Forecast {
             (Some(worst), _) => text!("{}.", worst.statement()),
             (None, Some(unknown)) => {
                 text!("{} does no harm in the copy. {}", self.change, unknown)
+            }
+            (None, None) if accepted > 0 => {
+                text!("{} would do no harm apart from {}.", self.change, count(accepted, "accepted effect"))
             }
             (None, None) if self.seconds == 0 => text!("{} would do no harm.", self.change),
             (None, None) => text!(
@@ -139,8 +145,13 @@ impl Forecast {
 /// One finding for the same effect in several trials.
 fn merge_findings(group: &[Finding], trials: usize) -> Finding {
     // The longest outage counts. Among equals the first does, whose trial has the explanations.
-    let worst =
-        group.iter().rev().max_by_key(|finding| (finding.is_harmful, finding.seconds.unwrap_or(u64::MAX)));
+    let worst = group.iter().rev().max_by_key(|finding| {
+        (
+            finding.is_harmful,
+            finding.is_harmful && finding.choice.is_none(),
+            finding.seconds.unwrap_or(u64::MAX),
+        )
+    });
     let mut merged = worst.expect("a group is not empty").clone();
 
     merged.is_certain = group.len() >= trials && group.iter().all(|finding| finding.is_certain);

@@ -50,7 +50,11 @@ async fn read_sockets(client: &Client, namespaces: &[String], precedents: &mut P
         let node = precedents.objects.get("nodes", "", pod.str_at("/spec/nodeName")).unwrap_or_default();
         let version = node["status"]["nodeInfo"]["kubeletVersion"].as_str();
         let may_report = version.is_none_or(|version| version.contains("skiff"));
-        if !may_report || condition(pod, "Ready")["status"] != "True" || requests.len() == MAX_PODS {
+        if !may_report || condition(pod, "Ready")["status"] != "True" {
+            continue;
+        }
+        if requests.len() == MAX_PODS {
+            precedents.unread_sockets.insert(workload.clone());
             continue;
         }
 
@@ -67,10 +71,14 @@ async fn read_sockets(client: &Client, namespaces: &[String], precedents: &mut P
 
     let mut responses = futures::stream::iter(requests).buffer_unordered(CONCURRENT_REQUESTS);
     while let Some((workload, response)) = responses.next().await {
-        if let Some(Ok(mut list)) = response.map(|text| untrusted_json::from_str::<Value>(&text))
-            && list["kind"] == "ListeningSockets"
-        {
-            precedents.sockets.insert(workload, list["items"].take());
+        match response.map(|text| untrusted_json::from_str::<Value>(&text)) {
+            Some(Ok(mut list)) if list["kind"] == "ListeningSockets" => {
+                precedents.sockets.insert(workload, list["items"].take());
+            }
+            Some(_) => {}
+            None => {
+                precedents.unread_sockets.insert(workload);
+            }
         }
     }
 }
@@ -79,7 +87,15 @@ async fn read_metrics(client: &Client, namespaces: &[String], precedents: &mut P
     let deadline = Instant::now() + TIMEOUT;
     for namespace in namespaces {
         let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{}/pods", escape(namespace));
-        let Some(list) = read_or_skip(deadline, why::read_json(client, &path)).await else { continue };
+        let request = why::read_json(client, &path).map(|response| match response {
+            // The cluster has no metrics.
+            Err(error) if error.is_not_found() => Ok(Value::Null),
+            response => response,
+        });
+        let Some(list) = read_or_skip(deadline, request).await else {
+            precedents.unread_metrics.insert(namespace.clone());
+            continue;
+        };
 
         for (workload, pod) in precedents.pods.iter().filter(|(workload, _)| workload.namespace == *namespace)
         {

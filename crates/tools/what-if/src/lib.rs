@@ -16,6 +16,8 @@ pub mod command;
 mod effects;
 mod finding;
 mod forecast;
+mod gitops;
+mod images;
 mod inspection;
 mod objects;
 mod output;
@@ -38,7 +40,7 @@ mod trials;
 
 pub use actions::drain::is_evicted_by_drain;
 pub use change::{Change, Target};
-pub use finding::{Category, Finding, Subject};
+pub use finding::{Category, Choice, Finding, Subject};
 pub use forecast::{Forecast, Verdict};
 pub use prepare::{AddedNodes, Options, PreparedCluster};
 pub use progress::Progress;

@@ -1,10 +1,11 @@
 //! Forecasts as the outline of a report, and as JSON.
 
 use serde_json::{Value, json};
+use small_code::StableSort;
 use why::{Quoted, Text, text};
 
 use crate::change::{abbreviate, count};
-use crate::finding::Finding;
+use crate::finding::{Choice, Finding};
 use crate::forecast::{Forecast, Verdict};
 use crate::report::Line;
 
@@ -71,11 +72,24 @@ impl Forecast {
 
     pub(crate) fn outline(&self) -> Vec<Line> {
         let mut lines = vec![Line::Summary(self.summary())];
-        for group in self.findings.chunk_by(|a, b| a.category == b.category) {
-            lines.extend([Line::Gap, Line::Heading(text!("{}:", Text::from(group[0].category.title())))]);
-            for finding in group {
-                add_finding(&mut lines, finding);
+        let (mut chosen, others): (Vec<&Finding>, Vec<&Finding>) =
+            self.findings.iter().partition(|finding| finding.choice.is_some());
+        chosen.stable_sort_by_key(|finding| finding.choice.map(Choice::name));
+
+        let mut last_heading = Text::default();
+        for finding in others.into_iter().chain(chosen) {
+            let heading = match finding.choice {
+                Some(choice) if finding.is_harmful => {
+                    text!("The owner's choice, which --accept {} accepts:", choice.name())
+                }
+                Some(_) => "Accepted:".into(),
+                None => text!("{}:", Text::from(finding.category.title())),
+            };
+            if heading != last_heading {
+                lines.extend([Line::Gap, Line::Heading(heading.clone())]);
+                last_heading = heading;
             }
+            add_finding(&mut lines, finding);
         }
         with_basis(lines, &[self])
     }
@@ -86,7 +100,7 @@ impl Forecast {
                 "category": format!("{:?}", finding.category),
                 "kind": finding.subject.kind, "namespace": finding.subject.namespace, "name": finding.subject.name,
                 "message": finding.statement().verbatim(), "reasons": verbatim(&finding.reasons), "pods": finding.pods, "seconds": finding.seconds,
-                "harmful": finding.is_harmful, "certain": finding.is_certain,
+                "harmful": finding.is_harmful, "certain": finding.is_certain, "choice": finding.choice.map(Choice::name),
             })
         });
 

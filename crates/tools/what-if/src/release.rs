@@ -25,6 +25,8 @@ pub struct Manifests {
     pub chart: Option<String>,
     /// The names of the CRDs that come from a chart's `crds` directory.
     pub chart_crds: Vec<String>,
+    /// The objects of the commit that is deployed, if the user has named them.
+    pub previous: Option<Vec<Value>>,
 }
 
 /// A rendered chart.
@@ -51,6 +53,14 @@ impl Manifests {
             meta::label(object, MANAGED_BY) == Some("Helm") && meta::annotation(object, NAME).is_none()
         };
         self.chart.is_some() || self.objects.iter().any(is_hook) || self.objects.iter().all(is_rendered)
+    }
+
+    /// Whether Helm has installed one of the objects.
+    pub fn are_installed_by_helm(&self, namespace: &str, live: &Objects) -> bool {
+        self.objects
+            .iter()
+            .filter_map(|object| find(live, object, namespace))
+            .any(|object| release_of(&object).is_some())
     }
 
     /// The name of a release that they may be the upgrade of, although nothing in them says so.
@@ -166,6 +176,12 @@ impl Release {
 /// The namespace and the name.
 pub fn release_of(object: &Value) -> Option<(&str, &str)> {
     meta::annotation(object, NAMESPACE).zip(meta::annotation(object, NAME))
+}
+
+/// Whether an annotation that is a list with commas has this entry.
+pub fn has_entry(hook: &Value, annotation: &str, wanted: &str) -> bool {
+    meta::annotation(hook, annotation)
+        .is_some_and(|list| list.split(',').any(|entry| entry.trim().eq_ignore_ascii_case(wanted)))
 }
 
 fn is_hook(object: &Value) -> bool {

@@ -10,6 +10,7 @@ use serde_json::Value;
 use why::{PodSource, Text, text};
 
 use crate::finding::Subject;
+use crate::images;
 use crate::objects::{
     containers, fields, port_number, pvc_names, same_container, security_setting, volume_of,
 };
@@ -34,8 +35,13 @@ pub fn obstacle(
     }
 
     let sockets = cluster.precedents.sockets_of(workload, pod, objects);
+    // Only a check of images needs the node, which is large.
+    let node = pod["spec"]["nodeName"].as_str().filter(|_| !cluster.images.is_empty());
+    let node = node.and_then(|name| objects.get("nodes", "", name)).unwrap_or_default();
+
     containers(pod).into_iter().find_map(|container| {
-        let problem = forbidden_root(cluster.precedents.pods.get(workload), pod, container)
+        let problem = images::obstacle(&cluster.images, container, &node)
+            .or_else(|| forbidden_root(cluster.precedents.pods.get(workload), pod, container))
             .or_else(|| closed_probe_port(container, sockets.as_deref()))
             .or_else(|| insufficient_memory(cluster, workload, container))?;
         Some(text!("container {} {}", container.str_field("name"), problem))
@@ -187,12 +193,17 @@ pub fn fits_an_empty_node(pod: &Value, nodes: &[Node]) -> bool {
 
     nodes.iter().any(|node| {
         let allocatable = resources::allocatable(node);
-        let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-        affinity::matches_required(&pod, node)
-            && taints::untolerated(&pod, node_taints, &["NoSchedule", "NoExecute"]).is_none()
+        is_eligible(&pod, node)
             && requests.milli_cpu <= allocatable.milli_cpu
             && requests.memory <= allocatable.memory
     })
+}
+
+/// Whether a pod selects a node, and tolerates its taints.
+pub fn is_eligible(pod: &Pod, node: &Node) -> bool {
+    let node_taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
+    affinity::matches_required(pod, node)
+        && taints::untolerated(pod, node_taints, &["NoSchedule", "NoExecute"]).is_none()
 }
 
 pub fn working_nodes(state: &State) -> Vec<Node> {

@@ -109,6 +109,9 @@ async fn try_change(cluster: &Arc<PreparedCluster>, change: &Change, seed: u64) 
     describe_webhook_calls(control_plane.webhooks.take_calls(), &mut outcome);
 
     checks::run(cluster, &comparison, &control_plane, &mut outcome).await?;
+    for finding in outcome.findings.iter_mut().filter(|finding| cluster.options.accepts(finding)) {
+        finding.is_harmful = false;
+    }
     if !was_settled || !is_settled || (!log.is_complete && log.blockers.is_empty()) {
         for finding in &mut outcome.findings {
             finding.is_certain = false;

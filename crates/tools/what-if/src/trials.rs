@@ -26,7 +26,7 @@ pub async fn read_cluster(
     client: &kube::Client,
     options: Options,
     progress: &Progress,
-) -> Result<Arc<PreparedCluster>> {
+) -> Result<PreparedCluster> {
     progress.set("Copying the cluster".to_owned());
     let report = |count| progress.set(format!("Copying the cluster: {count} objects"));
     let reading = ReadOptions {
@@ -41,7 +41,7 @@ pub async fn read_cluster(
         progress.set("Reading the ports and metrics of pods".to_owned());
         inspection::inspect(client, &mut cluster).await;
     }
-    Ok(Arc::new(cluster))
+    Ok(cluster)
 }
 
 /// Forecasts a change, on other threads. Dropping the future stops them.

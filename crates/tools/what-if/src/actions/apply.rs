@@ -31,14 +31,25 @@ const DEPLOYERS: [&str; 7] = [
 /// Enough for a CRD to be served, a Namespace to get its ServiceAccount, and a quota its status.
 const CONTROLLER_DELAY: Duration = Duration::from_secs(2);
 
+/// What became of a manifest. The log has the reason for a refusal.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Applied {
+    Accepted,
+    /// It exists, and validation refuses the update, as for an immutable field.
+    Invalid,
+    Refused,
+}
+
 pub async fn apply(
     client: &Client,
     server: &ApiServer,
     mut object: Value,
     namespace: &str,
     log: &mut ActionLog,
-) -> Result<()> {
-    let Some(path) = prepare_object(server, &mut object, namespace, log)? else { return Ok(()) };
+) -> Result<Applied> {
+    let Some(path) = prepare_object(server, &mut object, namespace, log)? else {
+        return Ok(Applied::Refused);
+    };
 
     let existing = get(client, &path).await?;
     let mut takeover_refusal = None;
@@ -50,7 +61,11 @@ pub async fn apply(
     let response = send(client, Method::PATCH, &url, "application/apply-patch+yaml", &object).await?;
     if !response.is_success() {
         log.refuse(&object, response.message());
-        return Ok(());
+        return Ok(if response.code == 422 && existing.is_success() {
+            Applied::Invalid
+        } else {
+            Applied::Refused
+        });
     }
 
     // A policy may refuse the object as it is today, and admit the manifest.
@@ -80,7 +95,7 @@ pub async fn apply(
     if comparable_part(existing.body) != comparable_part(response.body.clone()) {
         log.written.push(response.body);
     }
-    Ok(())
+    Ok(Applied::Accepted)
 }
 
 pub async fn replace(

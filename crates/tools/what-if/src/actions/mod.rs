@@ -1,10 +1,12 @@
-//! Makes a change in a sandbox, with the requests that kubectl or Helm would send.
+//! Makes a change in a sandbox, with the requests that kubectl, Helm, Argo CD or Flux would send.
 
 mod apply;
 pub(crate) mod drain;
 mod helm;
 mod log;
 mod node_pool;
+mod steps;
+mod sync;
 
 use anyhow::{Result, ensure};
 use api_machinery::meta;
@@ -17,6 +19,7 @@ use crate::change::{Change, Target};
 use crate::requests::{MERGE_PATCH, get, send};
 use crate::sandbox::{ControlPlane, USER};
 pub use log::ActionLog;
+use steps::Steps;
 
 /// Fails if the change names something that does not exist. A request that the API server refuses goes into the log.
 pub async fn perform(
@@ -26,6 +29,7 @@ pub async fn perform(
     log: &mut ActionLog,
 ) -> Result<()> {
     let client = &control_plane.client(USER);
+    let server = &control_plane.server;
     match change {
         // It takes no request.
         Change::Lose(_) => {}
@@ -34,14 +38,19 @@ pub async fn perform(
             node_pool::upgrade(client, today, nodes, *surge, log).await?
         }
         Change::Release(release) => {
-            helm::Helm { client, server: &control_plane.server, release, log }.run().await?
+            let steps = Steps { client, server, namespace: &release.namespace, deployer: "Helm", log };
+            helm::Helm { steps, release }.run().await?
+        }
+        Change::Sync(commit) => {
+            let deployer = commit.deployer.name();
+            sync::run(commit, Steps { client, server, namespace: &commit.namespace, deployer, log }).await?
         }
         Change::Apply { objects, namespace } => {
             for object in objects {
-                apply::apply(client, &control_plane.server, object.clone(), namespace, log).await?;
+                apply::apply(client, server, object.clone(), namespace, log).await?;
             }
         }
-        Change::Replace(object) => apply::replace(client, &control_plane.server, object.clone(), log).await?,
+        Change::Replace(object) => apply::replace(client, server, object.clone(), log).await?,
         Change::Delete(targets) => {
             for (path, _) in find_all(client, targets).await? {
                 apply::delete(client, &path, log).await?;

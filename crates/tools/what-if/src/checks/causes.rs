@@ -1,6 +1,6 @@
 //! Turns the trees of causes that `why` gives into the reasons of a finding.
 
-use why::{Cause, Text, text};
+use why::{Cause, CauseKind, Text, text};
 
 use crate::change::abbreviate;
 
@@ -8,7 +8,7 @@ const MAX_CAUSES: usize = 4;
 
 pub fn add_root_causes(causes: &[Cause], reasons: &mut Vec<Text>) {
     // The rollout that it would point to is the change itself.
-    for cause in causes.iter().filter(|cause| !cause.what.starts_with("its last rollout")) {
+    for cause in causes.iter().filter(|cause| cause.kind != CauseKind::Rollout) {
         let reason = match cause.objects.as_slice() {
             [] => cause.what.clone(),
             objects => text!("{}: {}", abbreviate(objects), cause.what),

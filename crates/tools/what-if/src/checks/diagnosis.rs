@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Result;
 use serde_json::Value;
-use why::{Cause, Connection, Explanation, Survey, text};
+use why::{AddressOrigin, Cause, CauseKind, Connection, Explanation, Survey, text};
 
 use super::causes::{describe, problems};
 use super::copies::Copies;
@@ -160,7 +160,7 @@ fn broken_connection(workload: &Subject, connection: &Connection, old: &[Connect
     }
 
     // Many settings have the address of something optional, and a file has much that only looks like an address.
-    let is_in_file = connection.origin.starts_with("from ConfigMap ");
+    let is_in_file = matches!(connection.origin, AddressOrigin::File(_));
     let replaces_working = old
         .iter()
         .any(|old| old.origin == connection.origin && old.is_target_known && old.obstacles.is_empty());
@@ -190,7 +190,7 @@ fn new_problem(
     }
 
     // Connections are compared one by one.
-    found.retain(|cause| !is_among(cause, old_causes) && !cause.what.starts_with("it cannot reach "));
+    found.retain(|cause| !is_among(cause, old_causes) && cause.kind != CauseKind::Unreachable);
     // A Service without a ready endpoint has its own finding, or had none before either.
     let is_idle = subject.kind == "Service" && !comparison.outages.is_serving(&subject);
     if found.is_empty() || (is_idle && object["spec"]["type"] != "ExternalName") {
@@ -201,7 +201,7 @@ fn new_problem(
     let cluster = comparison.cluster;
     let finding = match subject.kind.as_str() {
         "Service" | "Ingress" => {
-            let awaits_secret = found.iter().all(|cause| cause.what == "it has no TLS certificate".into())
+            let awaits_secret = found.iter().all(|cause| cause.kind == CauseKind::NoCertificate)
                 && (object["metadata"]["annotations"].to_string().contains("cert-manager.io/")
                     || !cluster.has_read("secrets", &subject.namespace));
             // That a port is not declared is a guess. That it was declared, and now is not, is evidence.
@@ -212,10 +212,10 @@ fn new_problem(
         }
         // One that matches nothing takes nothing away.
         "NetworkPolicy" | "RoleBinding" => Finding::note(Category::Problem, subject, "have a problem"),
-        // The copy lacks the Secrets and classes that were not read, so `why` misses them there.
+        // The copy lacks the Secrets that were not read, so `why` misses them there. `effects` has doubts about new ones.
         _ if !cluster.has_read("secrets", &subject.namespace)
-            && subject.kind != "PodDisruptionBudget"
-            && old.is_some() =>
+            && old.is_some()
+            && found.iter().all(|cause| is_about_missing_secret(cause)) =>
         {
             return None;
         }
@@ -227,14 +227,16 @@ fn new_problem(
     Some(Finding { reasons: describe(&found), ..finding })
 }
 
+fn is_about_missing_secret(cause: &Cause) -> bool {
+    cause.kind == CauseKind::MissingSecret || cause.because.iter().any(is_about_missing_secret)
+}
+
 fn closes_old_port(comparison: &Comparison<'_>, service: &Value, cause: &Cause) -> bool {
     let old = find(&comparison.before.objects, service, "").unwrap_or_default();
     let mut ports = old["spec"]["ports"].as_array().into_iter().flatten();
-    ports.any(|port| cause.what.starts_with(&format!("its port {} leads to ", port["port"])))
+    ports.any(|port| matches!(cause.kind, CauseKind::ClosedPort(number) if port["port"] == number))
 }
 
-/// What follows a semicolon lists the alternatives, which may change while the problem stays.
 fn is_among(cause: &Cause, old: &[Cause]) -> bool {
-    let statement = |cause: &Cause| cause.what.verbatim().split(';').next().map(str::to_owned);
-    old.iter().any(|old| statement(old) == statement(cause) || is_among(cause, &old.because))
+    old.iter().any(|old| old.states_same_problem(cause) || is_among(cause, &old.because))
 }

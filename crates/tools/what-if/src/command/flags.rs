@@ -7,6 +7,8 @@ use api_machinery::duration::parse_setting;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use why::KubeconfigFlags;
 
+use crate::finding::Choice;
+use crate::gitops::Deployer;
 use crate::prepare::AddedNodes;
 
 /// Flags of `skiff what-if`.
@@ -24,6 +26,9 @@ pub struct WhatIfFlags {
     /// Assume that these admission webhooks or webhook configurations also admit requests unlike today's; * for all
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(super) trust_webhook: Vec<String>,
+    /// Do not count these effects as harm, since the owner has chosen them
+    #[arg(long, value_enum, value_name = "EFFECTS", value_delimiter = ',')]
+    pub(super) accept: Vec<Choice>,
     /// Use this file of `skiff snapshot save` instead of a running cluster
     #[arg(long, value_name = "FILE", conflicts_with_all = ["kubeconfig", "context"])]
     pub(super) snapshot: Option<PathBuf>,
@@ -74,9 +79,18 @@ pub(super) enum ChangeFlags {
         /// Name of the Helm release; by default the one that has the objects today
         #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
         release: Option<String>,
-        /// Only apply the objects, as kubectl does, even if Helm has rendered them
+        /// Only apply the objects, as kubectl does, even if they are meant for Helm, Argo CD or Flux
         #[arg(long, conflicts_with = "release")]
         plain: bool,
+        /// Manifests or a kustomization of the commit that is deployed; what the new ones lack is pruned
+        #[arg(long, value_name = "PATH", conflicts_with_all = ["release", "plain"])]
+        from: Vec<PathBuf>,
+        /// Apply the manifests as this program does; by default the one whose annotations they have
+        #[arg(long, value_enum, conflicts_with_all = ["release", "plain"])]
+        deployer: Option<Deployer>,
+        /// Ask the registries, with your own credentials, whether they have the new images for the nodes' platforms
+        #[arg(long)]
+        check_images: bool,
     },
     /// Delete objects with their dependents
     #[command(group(ArgGroup::new("input").args(["words", "filename", "kustomize"]).required(true)))]

@@ -13,11 +13,13 @@ use serde_json::Value;
 use small_code::StableSort;
 
 use super::flags::FileFlags;
+use crate::gitops::name_hook;
 use crate::release::Manifests;
 
 const MAX_FILE_BYTES: u64 = 32 << 20;
 const MAX_OBJECTS: usize = 10_000;
 const MAX_DIRECTORY_ENTRIES: usize = 100_000;
+const KUSTOMIZATIONS: [&str; 3] = ["kustomization.yaml", "kustomization.yml", "Kustomization"];
 /// `helm template` begins each document with this, and the path of its template.
 const HELM_SOURCE: &str = "# Source: ";
 
@@ -48,7 +50,6 @@ pub async fn read(flags: &FileFlags, timeout: Duration) -> Result<Manifests> {
             reader.add(&bytes).with_context(|| format!("{}{hint}", file.display()))?;
         }
     }
-    ensure!(!reader.objects.is_empty(), "no objects passed to apply");
 
     reader.objects.stable_sort_by_key(|(rank, _)| *rank);
     Ok(Manifests {
@@ -57,9 +58,31 @@ pub async fn read(flags: &FileFlags, timeout: Duration) -> Result<Manifests> {
     })
 }
 
+/// The objects of `--from`. Its directories are read like those of `new`, unless they have a kustomization.
+pub async fn read_previous(paths: &[PathBuf], new: &FileFlags, timeout: Duration) -> Result<Vec<Value>> {
+    let stdin = PathBuf::from("-");
+    ensure!(
+        !(paths.contains(&stdin) && new.filename.contains(&stdin)),
+        "only one of --from and --filename can be -"
+    );
+
+    let mut objects = Vec::new();
+    for path in paths {
+        let is_kustomization = KUSTOMIZATIONS.iter().any(|name| path.join(name).is_regular_file());
+        let flags = if is_kustomization {
+            FileFlags { filename: Vec::new(), recursive: false, kustomize: Some(path.clone()) }
+        } else {
+            FileFlags { filename: vec![path.clone()], recursive: new.recursive, kustomize: None }
+        };
+        objects.extend(read(&flags, timeout).await.context("--from")?.objects);
+        ensure!(objects.len() <= MAX_OBJECTS, "--from has more than {MAX_OBJECTS} objects");
+    }
+    Ok(objects)
+}
+
 impl Reader {
     fn add(&mut self, bytes: &[u8]) -> Result<()> {
-        self.objects.extend(addons::parse_objects(bytes)?);
+        self.objects.extend(addons::parse_objects(bytes, name_hook)?);
         ensure!(self.objects.len() <= MAX_OBJECTS, "the manifests have more than {MAX_OBJECTS} objects");
 
         let text = format!("\n{}", as_text(bytes));
@@ -72,7 +95,7 @@ impl Reader {
 
             self.manifests.chart = path.split('/').next().map(str::to_owned);
             if !is_template {
-                let crds = addons::parse_objects(documents.as_bytes())?;
+                let crds = addons::parse_objects(documents.as_bytes(), name_hook)?;
                 self.manifests.chart_crds.extend(crds.iter().map(|(_, crd)| meta::name(crd).to_owned()));
             }
         }

@@ -15,12 +15,13 @@ use tokio::time::timeout;
 
 use crate::change::Change;
 use crate::forecast::{Forecast, Verdict};
+use crate::gitops::{Deployer, Sync};
 use crate::output::{self, Survey};
 use crate::prepare::{Options, PreparedCluster};
 use crate::progress::Progress;
 use crate::release::{Manifests, Release};
 use crate::report::{self, Line};
-use crate::trials;
+use crate::{images, trials};
 pub use flags::WhatIfFlags;
 use flags::{ChangeFlags, Output, Unit};
 
@@ -76,26 +77,40 @@ async fn build_report(
     progress: &Progress,
 ) -> Result<Report> {
     let manifests = read_arguments(flags).await?;
-    let (cluster, namespace) = open_cluster(flags, &manifests.objects, data_dir, progress).await?;
+    let (mut cluster, namespace) = open_cluster(flags, &manifests, data_dir, progress).await?;
+    if matches!(flags.change, ChangeFlags::Apply { check_images: true, .. }) {
+        progress.set("Looking up the new images".to_owned());
+        cluster.images = images::look_up_new(&manifests.objects, &namespace, &cluster.state).await;
+    }
+    let cluster = Arc::new(cluster);
 
     let suspected_release = match &flags.change {
-        ChangeFlags::Apply { release: None, plain: false, .. } => {
+        ChangeFlags::Apply { release: None, plain: false, deployer: None, from, .. } if from.is_empty() => {
             manifests.suspected_release(&namespace, &cluster.state.objects)
         }
         _ => None,
     };
     let change = match &flags.change {
-        ChangeFlags::Apply { files, release, plain } => {
+        ChangeFlags::Apply { files, release, plain, deployer, .. } => {
             // kustomize can render a chart, and is applied with kubectl all the same.
-            let is_release = release.is_some()
-                || (!plain && files.kustomize.is_none() && manifests.are_rendered_by_helm());
-            if is_release {
-                Change::Release(Release::plan(
-                    manifests,
-                    release.as_deref(),
+            let is_chart = !plain && files.kustomize.is_none() && manifests.are_rendered_by_helm();
+            let live = &cluster.state.objects;
+            let is_gitops = deployer.is_some()
+                || manifests.previous.is_some()
+                || (!plain
+                    && Deployer::named_by(&manifests.objects).is_some()
+                    && !manifests.are_installed_by_helm(&namespace, live));
+
+            if release.is_some() || (is_chart && !is_gitops) {
+                Change::Release(Release::plan(manifests, release.as_deref(), &namespace, live)?)
+            } else if is_gitops {
+                Change::Sync(Sync::plan(
+                    manifests.objects,
+                    manifests.previous,
+                    *deployer,
                     &namespace,
-                    &cluster.state.objects,
-                )?)
+                    &cluster,
+                ))
             } else {
                 Change::Apply { objects: manifests.objects, namespace }
             }
@@ -152,8 +167,15 @@ async fn read_arguments(flags: &WhatIfFlags) -> Result<Manifests> {
         ChangeFlags::Delete { words, .. } | ChangeFlags::Scale { words, .. } if !words.is_empty() => {
             arguments::targets(words, "")?;
         }
+        ChangeFlags::Apply { files, from, .. } if !from.is_empty() => {
+            let previous = Some(manifests::read_previous(from, files, flags.timeout).await?);
+            // A commit may remove a whole application.
+            return Ok(Manifests { previous, ..manifests::read(files, flags.timeout).await? });
+        }
         ChangeFlags::Apply { files, .. } | ChangeFlags::Delete { files, .. } => {
-            return manifests::read(files, flags.timeout).await;
+            let manifests = manifests::read(files, flags.timeout).await?;
+            ensure!(!manifests.objects.is_empty(), "no objects passed to apply");
+            return Ok(manifests);
         }
         ChangeFlags::Drain(nodes)
         | ChangeFlags::UpgradeNodes { nodes, .. }
@@ -169,13 +191,14 @@ async fn read_arguments(flags: &WhatIfFlags) -> Result<Manifests> {
 /// Returns the copy, and the namespace of objects that name none.
 async fn open_cluster(
     flags: &WhatIfFlags,
-    manifests: &[Value],
+    manifests: &Manifests,
     data_dir: fn() -> Result<PathBuf>,
     progress: &Progress,
-) -> Result<(Arc<PreparedCluster>, String)> {
+) -> Result<(PreparedCluster, String)> {
     let mut options = Options {
         added_nodes: flags.add_node.clone(),
         trusted_webhooks: flags.trust_webhook.clone(),
+        accepted: flags.accept.clone(),
         trials: flags.trials,
         own_namespaces: Vec::new(),
         inspects_pods: matches!(flags.change, ChangeFlags::Apply { .. }),
@@ -184,11 +207,12 @@ async fn open_cluster(
         let copy = import::copy::read_snapshot(path, flags.etcd_snapshot_passphrase_file.as_deref())
             .context("--snapshot")?;
         let namespace = flags.namespace.clone().unwrap_or_else(|| "default".to_owned());
-        return Ok((Arc::new(PreparedCluster::new(copy, options)?), namespace));
+        return Ok((PreparedCluster::new(copy, options)?, namespace));
     }
 
     let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
-    for namespace in manifests.iter().map(meta::namespace).chain([session.namespace.as_str()]) {
+    let objects = manifests.objects.iter().chain(manifests.previous.iter().flatten());
+    for namespace in objects.map(meta::namespace).chain([session.namespace.as_str()]) {
         if !namespace.is_empty() && !options.own_namespaces.iter().any(|known| known == namespace) {
             options.own_namespaces.push(namespace.to_owned());
         }

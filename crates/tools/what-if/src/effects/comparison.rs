@@ -94,6 +94,11 @@ impl<'a> Comparison<'a> {
         self.edits.iter().any(|edit| edit.subject.kind == kind)
     }
 
+    /// Whether the change itself writes or deletes the object.
+    pub fn edits_object(&self, subject: &Subject) -> bool {
+        self.edits.iter().any(|edit| edit.subject == *subject)
+    }
+
     /// If it does, an operator may react in ways that the copy does not show.
     pub fn changes_custom_resource(&self) -> bool {
         self.edits.iter().any(|edit| is_custom_resource(&edit.new) && edit.changes_contents())

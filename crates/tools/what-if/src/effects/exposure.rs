@@ -7,7 +7,7 @@ use serde_json::Value;
 use why::{Text, ingress_backends, ingress_class, text};
 
 use super::comparison::Comparison;
-use crate::finding::{Category, Finding, Outcome, Subject};
+use crate::finding::{Category, Choice, Finding, Outcome, Subject};
 use crate::objects::{
     CRDS, INGRESSES, MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS, containers, mentions, port_number, selects,
 };
@@ -144,7 +144,12 @@ fn describe_service(comparison: &Comparison<'_>, old: &Value, new: &Value, outco
         return;
     };
 
-    let finding = Finding::harm(Category::Outage, subject.clone(), text!("lose {}", lost));
+    // A port that is replaced by another has moved, which its clients may not expect.
+    let gains_port =
+        lost_port(new, old, "port").or_else(|| lost_port(new, old, "nodePort").filter(|_| is_exposed(new)));
+    let choice = (comparison.edits_object(&subject) && gains_port.is_none()).then_some(Choice::Removals);
+    let finding =
+        Finding { choice, ..Finding::harm(Category::Outage, subject.clone(), text!("lose {}", lost)) };
     let has_backends = if has_selector {
         comparison.new_pods.values().any(|pod| selects(old, pod))
     } else {
@@ -153,7 +158,9 @@ fn describe_service(comparison: &Comparison<'_>, old: &Value, new: &Value, outco
     if is_exposed(old) {
         outcome.add(finding.because("it serves clients outside the cluster"));
     } else if subject == Subject::new("Service", "kube-system", "kube-dns") {
-        outcome.add(finding.because("all pods resolve names through it"));
+        outcome.add(Finding { choice: None, ..finding.because("all pods resolve names through it") });
+    } else if has_backends && comparison.cluster.options.accepts(&finding) {
+        outcome.add(finding.because("clients may use it without naming it in their settings"));
     } else if has_backends {
         outcome.unknowns.push(text!(
             "{} loses {}, which clients may use without naming it in their settings.",
@@ -191,7 +198,10 @@ fn untried_target(comparison: &Comparison<'_>, old: &Value, new: &Value) -> Opti
     let (_, port) = target_ports(new, &comparison.new_pods).into_iter().find(|(workload, port)| {
         !tried.iter().any(|(_, known)| known == port)
             && !comparison.cluster.precedents.sockets.contains_key(workload)
-            && containers(&comparison.new_pods[workload]).iter().all(|container| container["ports"].is_null())
+            && (comparison.cluster.precedents.unread_sockets.contains(workload)
+                || containers(&comparison.new_pods[workload])
+                    .iter()
+                    .all(|container| container["ports"].is_null()))
     })?;
     Some(text!("leads to port {}, and it is not known whether its pods listen there", port))
 }
@@ -254,20 +264,37 @@ fn describe_ingresses(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             }
 
             let url = format!("{}{}", route.host, route.path["path"].as_str().unwrap_or("/"));
+            let mut choice = None;
             let effect = if !is_routed(&new_ingresses, route.host, route.path, &backend) {
+                let is_removed = comparison.edits_object(&Subject::of(old))
+                    && !has_new_route(&old_ingresses, &new_ingresses, &backend);
+                choice = is_removed.then_some(Choice::Removals);
                 text!("no longer serve {}", url)
             } else if has_tls(old, route.host) && !new_ingresses.iter().any(|new| has_tls(new, route.host)) {
                 text!("lose the certificate of {}", route.host)
             } else {
                 continue;
             };
-            outcome.add(Finding::harm(Category::Outage, Subject::of(old), effect));
+            outcome.add(Finding { choice, ..Finding::harm(Category::Outage, Subject::of(old), effect) });
         }
     }
 
     for new in &new_ingresses {
         describe_class(comparison, &old_ingresses, new, outcome);
     }
+}
+
+/// A route that gives way to another has not been removed but changed, perhaps by a typing error.
+fn has_new_route(old_ingresses: &[Value], new_ingresses: &[Value], backend: &Subject) -> bool {
+    let mut changed = new_ingresses
+        .iter()
+        .filter(|new| meta::namespace(new) == backend.namespace && !old_ingresses.contains(new));
+    changed.any(|new| {
+        ingress_backends(new).iter().any(|route| {
+            route.service["name"] == backend.name
+                && !is_routed(old_ingresses, route.host, route.path, backend)
+        })
+    })
 }
 
 /// Whether a rule takes all requests of a route. A broader one must lead to the same Service: another would not know the path.

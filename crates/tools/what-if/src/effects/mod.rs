@@ -5,6 +5,7 @@ mod deletions;
 mod exposure;
 mod outages;
 mod permissions;
+mod pulls;
 mod shortfalls;
 mod stuck_pods;
 mod turnover;
@@ -38,6 +39,7 @@ pub fn describe(comparison: &Comparison<'_>) -> Outcome {
 
     if comparison.change.nodes().is_empty() {
         workloads::describe(comparison, &workloads, &mut outcome);
+        pulls::describe(comparison, &mut outcome);
         exposure::describe(comparison, &mut outcome);
         permissions::describe(comparison, &mut outcome);
         outcome.checked.push("Whether a route, a port, a setting or a permission is taken away.".into());

@@ -9,7 +9,8 @@ use serde_json::Value;
 use why::text;
 
 use super::comparison::Comparison;
-use crate::finding::{Category, Finding, Outcome, Subject};
+use crate::finding::{Category, Choice, Finding, Outcome, Subject};
+use crate::objects::selects;
 use crate::prepare::nodes;
 
 /// A shorter gap is only the order of two writes, as when endpoints move to another slice.
@@ -23,15 +24,16 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
             continue;
         }
         let service = comparison.after.objects.get("services", &subject.namespace, &subject.name);
-        if service.is_none_or(|service| service["spec"]["type"] == "ExternalName") {
+        let Some(service) = service.filter(|service| service["spec"]["type"] != "ExternalName") else {
             continue;
-        }
+        };
 
         let mut finding =
             Finding::harm(Category::Outage, subject.clone(), "have no ready endpoint from then on");
         if !is_down {
             let seconds = availability.downtime.as_secs_f64().ceil() as u64;
             finding.seconds = Some(seconds);
+            finding.choice = is_gap_of_rollout(comparison, &service).then_some(Choice::Gaps);
             finding.effect = text!("have no ready endpoint for about {}", human_duration(seconds as i64));
         }
         outcome.findings.push(finding);
@@ -53,6 +55,30 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     }
 
     outcome.findings.extend(lost_control_plane(comparison));
+}
+
+/// Whether the Service has the same workloads as before, and each is rolled out in a way that stops its last pod first.
+fn is_gap_of_rollout(comparison: &Comparison<'_>, service: &Value) -> bool {
+    let Comparison { before, after, old_pods, new_pods, .. } = comparison;
+    let old_service =
+        before.objects.get("services", meta::namespace(service), meta::name(service)).unwrap_or_default();
+    let [old, new] = [(old_pods, &old_service), (new_pods, service)].map(|(pods, service)| {
+        Vec::from_iter(pods.iter().filter(|(_, pod)| selects(service, pod)).map(|(workload, _)| workload))
+    });
+
+    let stops_last_pod = |workload: &&Subject| {
+        let [old, new] = [before, after].map(|state| state.workload(workload));
+        let is_single = |object: &Value| {
+            object["spec"]["replicas"] == 1 || object["status"]["desiredNumberScheduled"] == 1
+        };
+        comparison.edits_object(workload)
+            && old["spec"]["template"] != new["spec"]["template"]
+            && (new["spec"]["strategy"]["type"] == "Recreate" || (is_single(&old) && is_single(&new)))
+    };
+    old == new
+        && !new.is_empty()
+        && old_service["spec"]["selector"] == service["spec"]["selector"]
+        && new.iter().all(stops_last_pod)
 }
 
 /// The copy's own control plane outlives every node, so this is read from the nodes' roles.

@@ -55,7 +55,7 @@ pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     if !unready.is_empty() {
         outcome.assumptions.push(text!("Pods that are not ready today stay so: {}.", abbreviate(&unready)));
     }
-    if matches!(comparison.change, Change::Delete(_)) {
+    if comparison.edits.iter().any(|edit| edit.new.is_null()) {
         outcome
             .assumptions
             .push("No deleted object owns a Secret; of Secrets, only the names are read.".into());

@@ -332,7 +332,13 @@ fn secrets_that_helm_may_delete(comparison: &Comparison<'_>) -> BTreeSet<Text> {
             let mut rendered = release.objects.iter().chain(&release.hooks);
             let is_in_chart =
                 rendered.any(|object| meta::kind(object) == source.kind && meta::name(object) == source.name);
-            if !is_in_chart && comparison.cluster.helm_secrets.contains(&secret) {
+            // Without the list of Secrets, only its name tells that a chart has created it.
+            let may_be_of_helm = if comparison.cluster.has_read("secrets", &secret.namespace) {
+                comparison.cluster.helm_secrets.contains(&secret)
+            } else {
+                source.kind == "Secret" && source.name.contains(&release.name)
+            };
+            if !is_in_chart && may_be_of_helm {
                 unknowns.insert(text!(
                     "Helm deletes {} if it is of this release, and {} needs it.",
                     secret,

@@ -8,9 +8,9 @@ use small_code::StableSort;
 use why::{Quoted, Text, text};
 
 use super::comparison::{Comparison, Edit, Pods, Workloads};
-use crate::change::abbreviate;
+use crate::change::{Change, abbreviate};
 use crate::finding::{Category, Finding, Outcome, Subject};
-use crate::objects::{CRDS, INGRESSES, containers, pvc_names};
+use crate::objects::{CRDS, INGRESSES, containers, custom_resources_with, pvc_names};
 use crate::state::WORKLOADS;
 
 /// The groups whose objects neither admit nor schedule pods.
@@ -32,6 +32,8 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
     if cluster.unread.is_empty() {
         return;
     }
+
+    describe_pruned(comparison, outcome);
 
     let mut needed = Needed::default();
     for edit in &comparison.edits {
@@ -86,6 +88,40 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
     for finding in &mut outcome.findings {
         finding.is_certain &= !is_doubtful(finding);
     }
+}
+
+/// The copy cannot show what the loss of an object does that it never had.
+fn describe_pruned(comparison: &Comparison<'_>, outcome: &mut Outcome) {
+    let Change::Sync(sync) = comparison.change else { return };
+    let objects = &comparison.after.objects;
+
+    for subject in sync.unread.iter().map(Subject::of) {
+        let name = format!("\"{}\"", subject.name);
+        let users = ["serviceaccounts", "cronjobs.batch", INGRESSES]
+            .iter()
+            .flat_map(|resource| objects.list_in(resource, &subject.namespace));
+        let pods = comparison.new_pods.iter().filter(|(workload, _)| workload.namespace == subject.namespace);
+        let is_used = users
+            .map(|user| [&user["spec"], &user["imagePullSecrets"]].map(Value::to_string).concat())
+            .chain(pods.map(|(_, pod)| secret_references(pod)))
+            .any(|references| references.contains(&name))
+            || !custom_resources_with(objects, &name).is_empty();
+
+        if subject.kind != "Secret" || is_used {
+            outcome
+                .unknowns
+                .push(text!("{} is pruned, could not be read, and may still be needed.", subject));
+        } else {
+            outcome.add(Finding::note(Category::Deleted, subject, "be deleted"));
+        }
+    }
+}
+
+/// The names of the Secrets that a pod refers to, as JSON.
+fn secret_references(pod: &Value) -> String {
+    let sources = why::pod_sources(&pod["spec"]).into_iter().filter(|source| source.kind == "Secret");
+    serde_json::json!([Value::from_iter(sources.map(|source| source.name)), pod["spec"]["imagePullSecrets"]])
+        .to_string()
 }
 
 /// Resources, each with the namespace in which it matters; an empty one stands for all.

@@ -2,15 +2,14 @@
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 use why::{Text, text};
 
 use super::comparison::{Comparison, Workloads};
 use crate::change::count;
 use crate::finding::{Category, Finding, Outcome, Subject};
 use crate::objects::{
-    containers, fields, is_custom_resource, port_number, pvc_names, registry_of, same_container,
-    security_setting,
+    containers, fields, is_custom_resource, port_number, pvc_names, same_container, security_setting,
 };
 use crate::startup::{PROBES, has_source, memory, memory_usage, probe_request, running_user};
 use crate::state::{Samples, State};
@@ -36,18 +35,13 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             old: comparison.old_pods.get(workload).unwrap_or(&Value::Null),
             new,
         };
-        let mut doubts = Vec::from_iter([
-            versions.doubtful_source(),
-            versions.lost_pull_secret(),
-            versions.dropped_pvc(),
-            versions.lost_cluster_dns(),
-        ]);
+        let mut doubts =
+            Vec::from_iter([versions.doubtful_source(), versions.dropped_pvc(), versions.lost_cluster_dns()]);
         for container in containers(new) {
             let Some(old) = same_container(versions.old, container) else { continue };
             doubts.extend([
                 versions.lower_memory_limit(old, container),
                 versions.impatient_probe(old, container),
-                versions.untried_pull(old, container),
                 versions.moved_data(old, container),
             ]);
             // A new image may well have been built for its new settings.
@@ -56,8 +50,11 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
                     versions.untried_probe(old, container),
                     versions.new_restriction(old, container),
                 ]);
+            } else if comparison.cluster.precedents.unread_sockets.contains(workload) {
+                doubts.push(untried_probe_port(old, container));
             }
         }
+        outcome.assumptions.extend(versions.stale_settings());
         outcome.unknowns.extend(doubts.into_iter().flatten().map(|doubt| text!("{} {}.", workload, doubt)));
     }
 
@@ -123,20 +120,27 @@ impl Versions<'_> {
         None
     }
 
-    fn lost_pull_secret(&self) -> Option<Text> {
-        let existing = |state: &State, pod: &Value| {
-            let mut names =
-                pod.array_at("/spec/imagePullSecrets").iter().map(|secret| secret.str_field("name"));
-            names
-                .find(|name| state.objects.contains("secrets", &self.workload.namespace, name))
-                .map(str::to_owned)
-        };
-
-        let name = existing(self.comparison.before, self.old)?;
-        if existing(self.comparison.after, self.new).is_some() {
+    /// A running container keeps the environment that it has started with.
+    fn stale_settings(&self) -> Option<Text> {
+        if meta::uid(self.old) != meta::uid(self.new) || self.workload.kind == "CronJob" {
             return None;
         }
-        Some(text!("may not pull its images without the Secret {}", name))
+
+        let environment =
+            containers(self.new).into_iter().map(|own| json!({"env": own["env"], "envFrom": own["envFrom"]}));
+        let sources = why::pod_sources(&json!({"containers": Value::from_iter(environment)}));
+        let mut edits =
+            self.comparison.edits.iter().filter(|edit| edit.is_update() && edit.changes_contents());
+        let edit = edits.find(|edit| {
+            sources.iter().any(|source| {
+                edit.subject == Subject::new(source.kind, &self.workload.namespace, &source.name)
+            })
+        })?;
+        Some(text!(
+            "{} keeps its old variables from {} until its pods are restarted.",
+            self.workload,
+            edit.subject
+        ))
     }
 
     fn dropped_pvc(&self) -> Option<Text> {
@@ -164,35 +168,16 @@ impl Versions<'_> {
         Some("no longer uses the cluster's DNS, and may need it".into())
     }
 
-    fn untried_pull(&self, old: &Value, new: &Value) -> Option<Text> {
-        let image = new.str_field("image");
-        if old["image"] == image {
-            return None;
-        }
-
-        let mut running = self
-            .comparison
-            .old_pods
-            .values()
-            .flat_map(containers)
-            .map(|container| container.str_field("image"));
-        if new["imagePullPolicy"] == "Never" {
-            if running.any(|other| other == image) {
-                return None;
-            }
-            return Some(text!("needs the image {} on its nodes, and may not pull it", image));
-        }
-
-        if running.any(|other| registry_of(other) == registry_of(image)) {
-            return None;
-        }
-        Some(text!("moves to the registry {}, which no pod uses today", registry_of(image)))
-    }
-
     /// Where the use is known, a limit below it has kept the pod from starting.
     fn lower_memory_limit(&self, old: &Value, new: &Value) -> Option<Text> {
         let limit = memory(new, "limits")?;
-        let probable_use = memory(old, "requests").max(memory(old, "limits").map(|limit| limit / 2))?;
+        let probable_use =
+            if self.comparison.cluster.precedents.unread_metrics.contains(&self.workload.namespace) {
+                // Metrics exist, and could show any use up to the old limit.
+                memory(old, "limits").unwrap_or(i64::MAX)
+            } else {
+                memory(old, "requests").max(memory(old, "limits").map(|limit| limit / 2))?
+            };
         if limit >= probable_use || memory_usage(self.comparison.cluster, self.workload, new).is_some() {
             return None;
         }
@@ -209,13 +194,11 @@ impl Versions<'_> {
     }
 
     fn untried_probe(&self, old: &Value, new: &Value) -> Option<Text> {
-        let port = |container: &Value, probe: &str| {
-            port_number(&probe_request(&container[probe])?["port"], &[container])
-        };
         let has_sockets = self.comparison.cluster.precedents.sockets.contains_key(self.workload);
 
         let probe = PROBES.into_iter().filter(|probe| new[probe].is_object()).find(|probe| {
-            let is_port_open = has_sockets || PROBES.iter().any(|tried| port(old, tried) == port(new, probe));
+            let is_port_open =
+                has_sockets || PROBES.iter().any(|tried| probe_port(old, tried) == probe_port(new, probe));
             let is_request_tried = new[probe]["tcpSocket"].is_object()
                 || PROBES.iter().any(|tried| is_same_probe_request(&old[tried], &new[probe]));
             !is_port_open || !is_request_tried
@@ -240,6 +223,16 @@ impl Versions<'_> {
             .find(|(field, restricts)| *restricts && before(field) != after(field))?;
         Some(text!("has not run its image with this setting of {}", field))
     }
+}
+
+fn probe_port(container: &Value, probe: &str) -> Option<u64> {
+    port_number(&probe_request(&container[probe])?["port"], &[container])
+}
+
+fn untried_probe_port(old: &Value, new: &Value) -> Option<Text> {
+    let mut ports = PROBES.iter().filter_map(|probe| probe_port(new, probe));
+    let port = ports.find(|port| !PROBES.iter().any(|tried| probe_port(old, tried) == Some(*port)))?;
+    Some(text!("gets a probe on port {}, and it could not be read where its pods listen", port))
 }
 
 fn pvc_mounts<'a>(pod: &Value, container: &'a Value) -> Vec<&'a Value> {

@@ -35,6 +35,9 @@ pub struct Precedents {
     /// What kubelets report of `pods`: the items of their ListeningSockets, and their PodMetrics.
     pub sockets: Samples,
     pub metrics: Samples,
+    /// The workloads whose sockets, and the namespaces whose metrics, exist but could not be read.
+    pub unread_sockets: BTreeSet<Subject>,
+    pub unread_metrics: BTreeSet<String>,
 }
 
 impl Precedents {

@@ -22,9 +22,14 @@ const BUILT_IN_FINALIZERS: [&str; 9] = [
     "resource.kubernetes.io/delete-protection",
 ];
 
-/// Those of clouds and CSI drivers, which only release what the object stands for.
-const INFRASTRUCTURE_FINALIZERS: [&str; 4] =
-    ["external-attacher/", "external-provisioner.", "kubernetes.io/pv-controller", "service.kubernetes.io/"];
+/// Those of clouds and CSI drivers, which only release what the object stands for, and that of Argo CD's hooks.
+const INFRASTRUCTURE_FINALIZERS: [&str; 5] = [
+    "argocd.argoproj.io/hook-finalizer",
+    "external-attacher/",
+    "external-provisioner.",
+    "kubernetes.io/pv-controller",
+    "service.kubernetes.io/",
+];
 
 /// Every object passes through this before it enters the copy. One from a manifest may have any shape.
 pub fn isolate(object: &mut Value) {

@@ -16,7 +16,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use why::{Text, text};
 
-use crate::finding::Subject;
+use crate::finding::{Choice, Finding, Subject};
+use crate::images::Lookups;
 use crate::objects::{MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS};
 use crate::precedents::Precedents;
 use crate::start_times::StartTimes;
@@ -33,6 +34,8 @@ pub struct Options {
     pub added_nodes: Vec<AddedNodes>,
     /// The webhooks or their configurations that are assumed to admit all requests; `*` for all.
     pub trusted_webhooks: Vec<String>,
+    /// The effects that do not count as harm.
+    pub accepted: Vec<Choice>,
     /// How often each change is tried; by default the more often the smaller the cluster is.
     pub trials: Option<u16>,
     /// Where a user without cluster-wide rights may read.
@@ -42,6 +45,10 @@ pub struct Options {
 }
 
 impl Options {
+    pub(crate) fn accepts(&self, finding: &Finding) -> bool {
+        finding.choice.is_some_and(|choice| self.accepted.contains(&choice))
+    }
+
     pub(crate) fn trusts(&self, configuration: &str, webhook: &str) -> bool {
         self.trusted_webhooks.iter().any(|name| ["*", configuration, webhook].contains(&name.as_str()))
     }
@@ -55,6 +62,8 @@ pub struct PreparedCluster {
     pub(crate) precedents: Arc<Precedents>,
     /// The Secrets with Helm's label. Their annotations, which name the release, are not read.
     pub(crate) helm_secrets: Vec<Subject>,
+    /// What the registries have said about the change's images, if they were asked.
+    pub(crate) images: Lookups,
     pub(crate) time: Timestamp,
     pub(crate) unread: Vec<Unread>,
     read_in_own_namespaces: Vec<String>,
@@ -97,6 +106,7 @@ impl PreparedCluster {
         Ok(PreparedCluster {
             precedents: Arc::new(Precedents::learn(&state)),
             helm_secrets: Vec::new(),
+            images: Lookups::new(),
             read_in_own_namespaces: copy.read_in_own_namespaces,
             state,
             start_times,

@@ -5,6 +5,7 @@ mod fixture;
 mod hostile;
 mod next_pod;
 mod precedents;
+mod pull_requests;
 mod rehearsal;
 mod releases;
 mod routes;

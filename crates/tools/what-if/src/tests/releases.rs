@@ -25,6 +25,7 @@ fn expect_release(copy: &ClusterCopy, objects: &[Value], texts: &[&str]) {
         objects: objects.to_vec(),
         chart: Some("chart".to_owned()),
         chart_crds: vec!["widgets.example.com".to_owned()],
+        previous: None,
     };
     let release = Release::plan(manifests, None, "default", &copy.objects).expect("one release");
     expect(copy, Change::Release(release), texts);

@@ -171,7 +171,25 @@ fn try_manifests(cluster: &Cluster) {
     cluster
         .kubectl(&format!("config --kubeconfig /mnt/pipeline.yaml set-credentials pipeline --token {token}"));
     cluster.kubectl("config --kubeconfig /mnt/pipeline.yaml set-context --current --user pipeline");
+    try_pull_request(cluster);
     expect(cluster, "upgrade-nodes skiff-node --kubeconfig pipeline.yaml", "1", "would block the drain");
+}
+
+/// The manual's recipe. Nothing listens on the registry's port.
+fn try_pull_request(cluster: &Cluster) {
+    let hook = r#"{apiVersion: batch/v1, kind: Job, metadata: {generateName: migrate-, annotations: {argocd.argoproj.io/hook: PostSync}},
+        spec: {suspend: false, parallelism: 0, completions: 0, template: {spec: {restartPolicy: Never, containers: [{name: c, image: "localhost:1/app"}]}}}}"#;
+    cluster.inside(&format!("mkdir /mnt/empty && echo '{hook}' >/mnt/hook.yaml"));
+
+    let pruning = "apply -f empty --from overlay --kubeconfig pipeline.yaml";
+    expect(cluster, pruning, "2", "applying 0 objects and pruning 1");
+    expect(cluster, &format!("{pruning} --accept gaps,removals"), "0", "Accepted:");
+    expect(
+        cluster,
+        "apply -f hook.yaml --check-images --kubeconfig pipeline.yaml",
+        "2",
+        "which could not be checked",
+    );
 }
 
 fn assert_only_reads(cluster: &Cluster) {

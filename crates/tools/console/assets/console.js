@@ -2,7 +2,9 @@
 // All markup comes from the server's escaping templates. Logs and messages are only ever inserted as text.
 
 import { byId, describe, readLines, request, toast, waitToRetry } from './common.js';
+import { mountEditor } from './editor.js';
 import { saveLog, syncLog } from './logs.js';
+import { focusRow, pressHotkey, selectAll, selectedRows, syncSelection } from './rows.js';
 import { syncShell } from './shell.js';
 
 const TYPING_MS = 150;
@@ -72,7 +74,10 @@ let pageStream = new AbortController();
 /** Nothing of a page, such as its selected rows, is carried over to another context. */
 const pageIdentity = () => `${location.pathname} ${new URLSearchParams(location.search).get('context')}`;
 let shownPage = pageIdentity();
-let wantsSearch = false;
+/** What has been typed since the colon, until the page with the search field is there. @type {string | null} */
+let typedAhead = null;
+/** Whether Enter has been pressed in the search field, whose results may not have arrived. */
+let isSearchEntered = false;
 
 /** Shows the page of the current URL until the next call. */
 async function followPage() {
@@ -114,12 +119,29 @@ function showFrame(frame) {
     byId('main').focus({ preventScroll: true });
     scrollTo(0, 0);
   }
-  if (wantsSearch) document.getElementById('search')?.focus();
-  wantsSearch = false;
+  syncSearch();
   drawEdges();
   syncLog();
   syncShell();
   syncSelection();
+}
+
+/** Carries out what was typed ahead of the page. */
+function syncSearch() {
+  const search = document.getElementById('search');
+  if (!(search instanceof HTMLInputElement)) return;
+  if (typedAhead !== null) {
+    search.focus();
+    search.value = typedAhead;
+    typedAhead = null;
+    if (search.value) search.dispatchEvent(new Event('input', { bubbles: true }));
+  }
+  if (!isSearchEntered || search.value !== search.defaultValue) return;
+
+  isSearchEntered = false;
+  const kind = app.querySelector('a[data-exact]');
+  if (kind instanceof HTMLAnchorElement) navigate(kind.href);
+  else focusRow(1);
 }
 
 let typingTimer = 0;
@@ -182,31 +204,6 @@ function drawEdges() {
   for (const { path, curve } of curves) path.setAttribute('d', curve);
 }
 
-// Selected rows
-
-const rowBoxes = () => [...app.querySelectorAll('input')].filter((box) => box.dataset.select);
-const selectedRows = () => rowBoxes().filter((box) => box.checked).map((box) => JSON.parse(box.dataset.select ?? ''));
-
-function syncSelection() {
-  const all = document.getElementById('select-all');
-  if (!(all instanceof HTMLInputElement)) return;
-  const count = selectedRows().length;
-  all.checked = count === rowBoxes().length;
-  all.indeterminate = count > 0 && !all.checked;
-  byId('selected').textContent = `${count} selected`;
-}
-
-/** @param {boolean} isSelected */
-function selectAll(isSelected) {
-  for (const box of rowBoxes()) box.checked = isSelected;
-  syncSelection();
-}
-
-app.addEventListener('change', ({ target }) => {
-  if (target instanceof HTMLInputElement && target.id === 'select-all') selectAll(target.checked);
-  else syncSelection();
-});
-
 // Actions
 
 /** @type {{input?: string, original?: string}} */
@@ -261,7 +258,7 @@ async function submit(form) {
     dialogState = reply.form;
     dialog.replaceChildren(parse(reply.dialog));
     if (!dialog.open) dialog.showModal();
-    numberLines();
+    mountEditor(dialog);
     loadFields(document.getElementById('fields'));
     followForecast();
     // Never the confirming button, which a second Enter would press.
@@ -297,27 +294,6 @@ async function followForecast() {
     const notice = { className: 'notice', role: 'alert', textContent: `Cannot tell: ${describe(error)}` };
     panel.replaceChildren(Object.assign(document.createElement('p'), notice));
   }
-}
-
-/** Keeps the editor's line numbers beside their lines. */
-function numberLines() {
-  const editor = dialog.querySelector('textarea');
-  if (!editor) return;
-
-  const gutter = byId('line-numbers');
-  let shownCount = 0;
-  const align = () => gutter.scrollTo(0, editor.scrollTop);
-  const count = () => {
-    const { length } = editor.value.split('\n');
-    if (length === shownCount) return;
-    shownCount = length;
-    gutter.textContent = Array.from({ length }, (_, index) => index + 1).join('\n');
-    gutter.parentElement?.style.setProperty('--digits', `${String(length).length}`);
-    align();
-  };
-  editor.addEventListener('input', count);
-  editor.addEventListener('scroll', align);
-  count();
 }
 
 /** Fills a part of the editor's reference, once. @param {EventTarget | null} parent */
@@ -370,7 +346,8 @@ function onClick(event) {
     if (control.hash || control.target || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return;
     event.preventDefault();
     control.closest('.pager')?.parentElement?.scrollIntoView();
-    wantsSearch = control.id === 'find';
+    typedAhead = control.id === 'find' ? '' : null;
+    isSearchEntered = false;
     navigate(control.href);
   } else if (dataset.action) submit({ ...JSON.parse(dataset.action), selection: control.closest('#selection') ? selectedRows() : [] });
   else if (dataset.stop) request(dataset.stop, { method: 'DELETE' }).catch((error) => toast(describe(error)));
@@ -384,23 +361,30 @@ function onClick(event) {
   }
 }
 
-/** @param {number} step */
-function focusRow(step) {
-  const rows = [...app.querySelectorAll('a')].filter((link) => 'row' in link.dataset && link.checkVisibility());
-  rows[Math.max(0, rows.findIndex((row) => row === document.activeElement) + step)]?.focus();
-}
-
 let previousKey = '';
 
 /** @param {KeyboardEvent} event */
 function onKey(event) {
   const { key, target } = event;
   if (key === 'Escape' && dialog.open) return cancelDialog(event);
-  if (event.ctrlKey || event.metaKey || event.altKey || dialog.open || help.open) return;
-  if (target instanceof HTMLInputElement || target instanceof HTMLSelectElement) {
+  if (event.metaKey || event.altKey || dialog.open || help.open) return;
+  const isInField = (target instanceof HTMLInputElement && !target.dataset.select) || target instanceof HTMLSelectElement;
+  if (event.ctrlKey) {
+    if (key === 'd' && !isInField && !(target instanceof HTMLTextAreaElement) && pressHotkey('Ctrl+D')) event.preventDefault();
+    return;
+  }
+  if (typedAhead !== null && (key.length === 1 || key === 'Enter')) {
+    if (key === 'Enter') isSearchEntered = true;
+    else typedAhead += key;
+    return event.preventDefault();
+  }
+  if (isInField) {
     if (key === 'Escape') byId('main').focus({ preventScroll: true });
-    else if (target.type === 'search' && ['Enter', 'ArrowDown'].includes(key)) focusRow(1);
-    else return;
+    else if (target.type === 'search' && key === 'ArrowDown') focusRow(1);
+    else if (target.type === 'search' && key === 'Enter') {
+      isSearchEntered = true;
+      syncSearch();
+    } else return;
     return event.preventDefault();
   }
   const section = previousKey === 'g' && [...app.querySelectorAll('a')].find((link) => link.dataset.key === key);
@@ -413,7 +397,8 @@ function onKey(event) {
   else if (key === 'j') focusRow(1);
   else if (key === 'k') focusRow(-1);
   else if (key === '?') help.showModal();
-  else return;
+  // Space presses a button that has the focus.
+  else if ((key === ' ' && !(target instanceof HTMLAnchorElement)) || !pressHotkey(key)) return;
   event.preventDefault();
 }
 

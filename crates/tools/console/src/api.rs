@@ -149,7 +149,16 @@ pub async fn write(client: &Client, method: Method, path: &str, body: &Value) ->
         Method::PATCH => "application/merge-patch+json",
         _ => JSON,
     };
+    write_as(client, method, path, content_type, body).await
+}
 
+pub async fn write_as(
+    client: &Client,
+    method: Method,
+    path: &str,
+    content_type: &str,
+    body: &Value,
+) -> Result<Value, Unavailable> {
     // A 429 is also how a PodDisruptionBudget refuses an eviction, which the user should learn.
     let request =
         Request::builder().method(method).uri(path).header(CONTENT_TYPE, content_type).extension(NoRetry);

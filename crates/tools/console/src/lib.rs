@@ -24,6 +24,7 @@ pub mod command;
 mod containment;
 mod contexts;
 mod fields;
+mod filter;
 mod guard;
 mod helm;
 mod location;

@@ -8,7 +8,7 @@ use maud::{Markup, Render, html};
 use serde_json::Value;
 use small_code::StableSort;
 use why::history::FieldChange;
-use why::{Cause, Origin, Quoted, Text, Unseen};
+use why::{Origin, Quoted, Text, Unseen};
 
 use crate::api::Unavailable;
 use crate::cluster::discovery::ObjectRef;
@@ -17,8 +17,6 @@ use crate::cluster::watches::Listing;
 use crate::containment::{self, Failure};
 use crate::view::View;
 
-const MAX_CAUSES: usize = 8;
-const MAX_NAMED_OBJECTS: usize = 3;
 const MAX_POD_SQUARES: usize = 40;
 const MAX_INLINE_CHARACTERS: usize = 600;
 const MAX_INLINE_ITEMS: usize = 30;
@@ -240,50 +238,6 @@ pub fn statement(text: &Text) -> Markup {
                 }
             }
         }
-    }
-}
-
-/// A link to an object that a cause names as `Kind name` or `Kind namespace/name`.
-fn subject_link(view: &View<'_>, namespace: &str, label: &Text) -> Markup {
-    if label.parts().iter().any(|(origin, _)| *origin != Origin::Own) {
-        return statement(label);
-    }
-
-    let label = label.verbatim();
-    let (kind, name) = label.split_once(' ').unwrap_or(("", &label));
-    let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
-    kind_link(view, "", kind, namespace, name)
-}
-
-pub fn cause_tree(view: &View<'_>, namespace: &str, causes: &[Cause]) -> Markup {
-    let mut causes: Vec<&Cause> = causes.iter().collect();
-    causes.stable_sort_by_key(|cause| !cause.is_problem());
-
-    html! {
-        ul.causes {
-            @for cause in causes.iter().take(MAX_CAUSES) {
-                li.note[!cause.is_problem()] {
-                    @if !cause.objects.is_empty() {
-                        span.subjects {
-                            @for (index, label) in cause.objects.iter().take(MAX_NAMED_OBJECTS).enumerate() {
-                                @if index > 0 { ", " }
-                                (subject_link(view, namespace, label))
-                            }
-                            (remainder(cause.objects.len(), MAX_NAMED_OBJECTS)) ": "
-                        }
-                    }
-                    (statement(&cause.statement()))
-                    @if !cause.because.is_empty() { (cause_tree(view, namespace, &cause.because)) }
-                    @if let Some(fix) = &cause.fix {
-                        div.remedy {
-                            strong { @if cause.is_problem() { "Remedy" } @else { "Hint" } } " " (fix.as_str())
-                            @if let Some(command) = &cause.command { (commands(&[command.line.to_string()])) }
-                        }
-                    }
-                }
-            }
-        }
-        (remainder(causes.len(), MAX_CAUSES))
     }
 }
 

@@ -19,6 +19,7 @@ fn frame(form: &Form, content: Markup, buttons: Option<Markup>) -> Markup {
                     Action::Create => { "Create from YAML" }
                     Action::Shell => { "Open a shell in " (widgets::object_name(&form.name)) }
                     Action::Forward => { "Forward a port to " (widgets::object_name(&form.name)) }
+                    Action::Patch => { "Apply the remedy to " (widgets::object_name(&form.name)) }
                     Action::Run => { "Run " (widgets::object_name(&form.name)) " now" }
                     action if form.selection.is_empty() => { (action.label()) " " (widgets::object_name(&form.name)) }
                     action => { (action.label()) " " (widgets::count(form.selection.len(), "object")) }
@@ -66,13 +67,13 @@ fn editor(form: &Form) -> Markup {
         Location::new(&["data", "fields"]).with("context", &form.context).with("resource", &form.resource);
     html! {
         div.editor {
-            div.numbered {
-                div #line-numbers aria-hidden="true" {}
+            div.source {
                 // HTML drops the first line break of a text area, which must not be the user's.
                 textarea name="input" aria-label="YAML" spellcheck="false" { "\n" (form.input) }
             }
             div #fields data-fields=(fields) { h3 { "Fields of " (form.resource) } }
         }
+        p.muted { "Tab indents. After Ctrl+M, it moves to the next control." }
     }
 }
 
@@ -99,7 +100,7 @@ pub fn confirmation(form: &Form, effects: Markup, commands: &[String]) -> Markup
         @if form.step == Step::Confirm {
             p.notice role="alert" { "Something changed in the meantime, so nothing was done. This is the new plan." }
         }
-        (forecast_placeholder(form.action))
+        (forecast_placeholder(form))
         (effects)
         h3 { "The same in a terminal" }
         (widgets::commands(commands))
@@ -145,9 +146,13 @@ pub fn secret_values(form: &Form, secret: &Value) -> Markup {
 }
 
 /// The part of a confirmation that the browser fills; nothing if the action has no forecast.
-fn forecast_placeholder(action: Action) -> Markup {
+fn forecast_placeholder(form: &Form) -> Markup {
+    let has_forecast = match form.action {
+        Action::Drain | Action::Scale | Action::Delete => true,
+        action => action.is_update() && form.selection.is_empty(),
+    };
     html! {
-        @if matches!(action, Action::Drain | Action::Scale | Action::Edit | Action::Delete) {
+        @if has_forecast {
             h3 #forecast-title { "Forecast, from a copy of the cluster" }
             section #forecast aria-labelledby="forecast-title" tabindex="0" { (forecast_step(FORECAST_WAITING)) }
         }

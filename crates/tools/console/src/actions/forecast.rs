@@ -78,7 +78,7 @@ async fn forecast_action(cluster: Arc<Cluster>, form: Form, progress: Progress) 
     let change = change_of(&cluster, &form).await?;
 
     // A user who may not list all namespaces still gets a forecast for these.
-    let mut options = Options { inspects_pods: form.action == Action::Edit, ..Options::default() };
+    let mut options = Options { inspects_pods: form.action.is_update(), ..Options::default() };
     let selected = form.selection.iter().map(|selected| &selected.namespace);
     for namespace in selected.chain([&form.namespace, &cluster.session.namespace]) {
         if !namespace.is_empty() && !options.own_namespaces.contains(namespace) {
@@ -87,7 +87,7 @@ async fn forecast_action(cluster: Arc<Cluster>, form: Form, progress: Progress) 
     }
 
     let copy = what_if::read_cluster(&cluster.session.client, options, &progress).await;
-    what_if::forecast(&copy.context("cannot copy the cluster")?, change, &progress).await
+    what_if::forecast(&Arc::new(copy.context("cannot copy the cluster")?), change, &progress).await
 }
 
 async fn change_of(cluster: &Cluster, form: &Form) -> Result<Change> {
@@ -103,7 +103,7 @@ async fn change_of(cluster: &Cluster, form: &Form) -> Result<Change> {
         Action::Drain => Change::Drain(vec![object.name]),
         Action::Delete => Change::Delete(vec![target_of(&object)]),
         Action::Scale => Change::Scale(vec![target_of(&object)], form.replicas()?),
-        Action::Edit => {
+        action if action.is_update() => {
             // The copy could not notice a removed key, and its messages could quote a value.
             ensure!(!object.is_secret(), "a forecast does not read the keys or values of Secrets");
             Change::Replace(Plan::prepare(cluster, &object, form).await?.patched)
@@ -202,6 +202,7 @@ mod tests {
             seconds: None,
             is_harmful: number == 25,
             is_certain: true,
+            choice: None,
         };
 
         let html = findings(&Vec::from_iter((1..=25).map(finding))).0;

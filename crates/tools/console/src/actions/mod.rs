@@ -1,5 +1,6 @@
 //! Actions on objects. Each takes its input, if any, shows a plan from a dry run, and writes only the plan that was shown.
 
+mod buttons;
 mod consequences;
 mod create;
 mod dialogs;
@@ -11,21 +12,20 @@ mod rollback;
 mod secret_text;
 mod selection;
 
-use std::sync::Arc;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use maud::{Markup, html};
+use maud::Markup;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::buttons::{RowActions, button, create_button, remedy_button, selection_buttons};
 pub use self::forecast::Forecaster;
 use self::plan::Plan;
 use crate::api::{self, Unavailable};
-use crate::cluster::discovery::{ObjectRef, Resource};
+use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{all_containers, container_status, default_container};
 use crate::cluster::{Cluster, debug_container};
 use crate::location::Location;
@@ -44,6 +44,8 @@ pub enum Action {
     Uncordon,
     Drain,
     Edit,
+    /// The patch of a remedy.
+    Patch,
     Delete,
     Revert,
     Recreate,
@@ -71,6 +73,7 @@ impl Action {
             Action::Uncordon => "Uncordon",
             Action::Drain => "Drain",
             Action::Edit => "Edit",
+            Action::Patch => "Apply",
             Action::Delete => "Delete",
             Action::Revert => "Revert",
             Action::Recreate => "Recreate",
@@ -85,6 +88,38 @@ impl Action {
         }
     }
 
+    /// Whether its forecast is that of the object as the dry run returns it.
+    fn is_update(self) -> bool {
+        matches!(
+            self,
+            Action::Edit
+                | Action::Patch
+                | Action::Restart
+                | Action::RollBack
+                | Action::Revert
+                | Action::Uncordon
+        )
+    }
+
+    /// As in k9s.
+    fn hotkey(self) -> Option<&'static str> {
+        Some(match self {
+            Action::Shell | Action::Scale => "s",
+            Action::Edit => "e",
+            Action::Restart | Action::Drain => "r",
+            Action::Run => "t",
+            Action::Reveal => "x",
+            Action::Forward => "F",
+            Action::Delete => "Ctrl+D",
+            _ => return None,
+        })
+    }
+
+    fn is_offered(self, view: &View<'_>, target: &ObjectRef) -> bool {
+        let is_disabled = view.cluster.is_read_only && self.is_write();
+        !is_disabled && self.applies_to(target) && self.is_allowed(view, target)
+    }
+
     fn is_destructive(self) -> bool {
         matches!(self, Action::Delete | Action::Drain)
     }
@@ -97,7 +132,7 @@ impl Action {
                 matches!(resource.id.as_str(), "deployments.apps" | "statefulsets.apps" | "daemonsets.apps")
             }
             Action::Cordon | Action::Uncordon | Action::Drain => resource.id == "nodes",
-            Action::Edit | Action::Revert => resource.supports("patch"),
+            Action::Edit | Action::Patch | Action::Revert => resource.supports("patch"),
             Action::Delete => resource.supports("delete"),
             Action::Create | Action::Recreate => resource.supports("create"),
             Action::Run => resource.id == "cronjobs.batch",
@@ -146,6 +181,7 @@ impl Action {
             | Action::Cordon
             | Action::Uncordon
             | Action::Edit
+            | Action::Patch
             | Action::Revert
             | Action::Suspend
             | Action::Resume => may_patch(),
@@ -182,7 +218,7 @@ pub struct Form {
     choices: Vec<String>,
     #[serde(default)]
     step: Step,
-    /// The replicas, the YAML, the time of a restart, a new Job's name, a container, ports, or the revision to revert.
+    /// The replicas, the YAML, a patch, the time of a restart, a new Job's name, a container, ports, or a revision.
     #[serde(default)]
     input: String,
     /// The image of a debug container.
@@ -220,34 +256,6 @@ impl Form {
         self.fingerprint = fingerprint;
         is_confirmed
     }
-}
-
-/// The buttons for the selected rows of a table.
-pub fn selection_buttons(view: &View<'_>, resource: &Arc<Resource>) -> Markup {
-    let all = ObjectRef::new(resource, view.namespace, "");
-    html! { @for action in selection::ACTIONS { (button(view, action, &all, "")) } }
-}
-
-/// Opens the editor with a template of this resource. The manifest may have any kinds.
-pub fn create_button(view: &View<'_>, resource_id: &str) -> Markup {
-    let Ok(resource) = view.cluster.resource(resource_id) else { return html! {} };
-    let namespace = if view.namespace.is_empty() { &view.cluster.session.namespace } else { view.namespace };
-    button(view, Action::Create, &ObjectRef::new(&resource, namespace, ""), "")
-}
-
-/// The button that starts an action; nothing if the user may not take it.
-pub fn button(view: &View<'_>, action: Action, target: &ObjectRef, input: &str) -> Markup {
-    let is_disabled = view.cluster.is_read_only && action.is_write();
-    if is_disabled || !action.applies_to(target) || !action.is_allowed(view, target) {
-        return html! {};
-    }
-
-    let label = if action == Action::Edit && target.is_secret() { "Reveal and edit" } else { action.label() };
-    let form = json!({
-        "action": action, "resource": target.resource.id, "namespace": target.namespace, "name": target.name,
-        "input": input, "context": view.cluster.session.context,
-    });
-    html! { button.danger[action.is_destructive()] type="button" data-action=(form) { (label) } }
 }
 
 enum Reply {
@@ -322,7 +330,8 @@ async fn propose_input(cluster: &Cluster, target: &ObjectRef, form: &mut Form) -
     let client = &cluster.session.client;
     let path = target.path();
     match form.action {
-        Action::Scale => {
+        // A remedy brings its number.
+        Action::Scale if form.input.is_empty() => {
             let scale = api::get(client, &format!("{path}/scale")).await?;
             form.input = scale["spec"]["replicas"].as_i64().unwrap_or(0).to_string();
         }

@@ -27,6 +27,7 @@ pub fn write_url(path: &str, is_dry_run: bool) -> String {
 enum Write {
     /// A merge patch, or the operations of a JSON patch.
     Patch(Value),
+    StrategicPatch(Value),
     Delete,
     Recreate(Value),
     Create {
@@ -83,6 +84,7 @@ impl Plan {
             Action::Uncordon => planner.plan(set_unschedulable(false), "kubectl uncordon", &[]),
             Action::Drain => planner.drain().await?,
             Action::Edit => planner.edit()?,
+            Action::Patch => planner.patch()?,
             Action::Delete => planner.delete().await,
             Action::Revert | Action::Recreate => planner.revert().await?,
             Action::Run => planner.run_job()?,
@@ -95,17 +97,22 @@ impl Plan {
         };
 
         plan.send(cluster, target, true).await?;
-        let has_effect =
-            !matches!(plan.write, Write::Patch(_)) || !plan.fields.is_empty() || !plan.evictions.is_empty();
+        let is_patch = matches!(plan.write, Write::Patch(_) | Write::StrategicPatch(_));
+        let has_effect = !is_patch || !plan.fields.is_empty() || !plan.evictions.is_empty();
         ensure!(has_effect, "this would change nothing");
 
         // The dry run of a scaling returns a Scale, so that has its own warnings.
-        if matches!(plan.write, Write::Patch(_)) && form.action != Action::Scale {
+        if is_patch && form.action != Action::Scale {
             plan.warnings.extend(consequences::of_update(&plan.current, &plan.patched));
         }
         if matches!(
             form.action,
-            Action::Edit | Action::Revert | Action::RollBack | Action::Suspend | Action::Resume
+            Action::Edit
+                | Action::Patch
+                | Action::Revert
+                | Action::RollBack
+                | Action::Suspend
+                | Action::Resume
         ) {
             plan.warnings.extend(hazards::overwrite_warning(&plan.current).map(Text::from));
         }
@@ -147,11 +154,22 @@ impl Plan {
         let client = &cluster.session.client;
         let metadata = &self.current["metadata"];
         match &self.write {
-            Write::Patch(patch) => {
+            Write::Patch(patch) | Write::StrategicPatch(patch) => {
                 let patch = with_resource_version(patch, &metadata["resourceVersion"]);
 
                 let url = write_url(&self.path, is_dry_run);
-                self.patched = api::write(client, Method::PATCH, &url, &patch).await?;
+                self.patched = if matches!(self.write, Write::StrategicPatch(_)) {
+                    api::write_as(
+                        client,
+                        Method::PATCH,
+                        &url,
+                        "application/strategic-merge-patch+json",
+                        &patch,
+                    )
+                    .await?
+                } else {
+                    api::write(client, Method::PATCH, &url, &patch).await?
+                };
                 self.fields = if target.is_secret() && !self.is_confidential {
                     history::changes(
                         &secret_text::decode(self.current.clone()),
@@ -198,7 +216,7 @@ fn with_resource_version(patch: &Value, version: &Value) -> Value {
         Some(operations) => {
             operations.push(json!({"op": "add", "path": "/metadata/resourceVersion", "value": version}));
         }
-        None => patch["metadata"] = json!({"resourceVersion": version}),
+        None => patch["metadata"]["resourceVersion"] = version.clone(),
     }
     patch
 }
@@ -336,7 +354,8 @@ impl Planner<'_> {
 
     async fn roll_back(self) -> Result<Plan> {
         self.ensure_not_paused()?;
-        let revision = rollback::previous_revision(self.cluster, self.target, &self.current).await?;
+        let revision =
+            rollback::find_revision(self.cluster, self.target, &self.current, &self.form.input).await?;
         let write =
             Write::Patch(json!([{"op": "replace", "path": "/spec/template", "value": revision.template}]));
         Ok(self.plan(write, "kubectl rollout undo", &[format!("--to-revision={}", revision.number)]))
@@ -377,6 +396,20 @@ impl Planner<'_> {
         ensure!(edited.get("status").is_none(), "the status cannot be edited here");
         let operations = patch::rebase(&original, &edited, &self.current)?;
         Ok(self.json_patch(operations, false))
+    }
+
+    fn patch(self) -> Result<Plan> {
+        let patch = api::parse(self.form.input.as_bytes())?;
+        if let Value::Array(operations) = patch {
+            return Ok(self.json_patch(operations, false));
+        }
+
+        ensure!(
+            patch.is_object() && patch["metadata"].is_null() && !self.target.is_secret(),
+            "this is not the patch of a remedy"
+        );
+        let flags = ["--patch".to_owned(), patch.to_string()];
+        Ok(self.plan(Write::StrategicPatch(patch), "kubectl patch", &flags))
     }
 
     fn json_patch(self, operations: Vec<Value>, is_confidential: bool) -> Plan {

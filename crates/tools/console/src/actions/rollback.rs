@@ -1,6 +1,6 @@
 //! Finds the pod template that a workload had before its last rollout, as `kubectl rollout undo` does.
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result};
 use api_client::path::escape;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
@@ -21,7 +21,13 @@ pub fn revision_resource(target: &ObjectRef) -> &'static str {
     if target.resource.id == "deployments.apps" { "replicasets.apps" } else { "controllerrevisions.apps" }
 }
 
-pub async fn previous_revision(cluster: &Cluster, target: &ObjectRef, workload: &Value) -> Result<Revision> {
+/// The revision with the number `wanted`, or the previous one if that is empty.
+pub async fn find_revision(
+    cluster: &Cluster,
+    target: &ObjectRef,
+    workload: &Value,
+    wanted: &str,
+) -> Result<Revision> {
     let collection = cluster.resource(revision_resource(target))?.collection_path(&target.namespace);
     let selector = LabelSelector::from_object(workload.pointer("/spec/selector"))?;
     let path = format!("{collection}?labelSelector={}", escape(&selector.to_string()));
@@ -35,8 +41,13 @@ pub async fn previous_revision(cluster: &Cluster, target: &ObjectRef, workload: 
     let mut revisions: Vec<Revision> = owned.filter_map(parse_revision).collect();
     revisions.stable_sort_by_key(|revision| revision.number);
 
-    let Some(previous) = revisions.into_iter().nth_back(1) else { bail!("there is no earlier revision") };
-    Ok(previous)
+    if wanted.is_empty() {
+        return revisions.into_iter().nth_back(1).context("there is no earlier revision");
+    }
+    revisions
+        .into_iter()
+        .find(|revision| wanted.parse() == Ok(revision.number))
+        .context("that revision is no longer kept")
 }
 
 fn parse_revision(holder: &Value) -> Option<Revision> {

@@ -17,12 +17,15 @@ use why::{Explanation, ObjectQuery};
 
 use super::Cluster;
 use super::discovery::{ObjectRef, Resource};
+use super::entry::{COMPARISON_COST, Health, State};
 use super::lookups::{Freshness, Loaded};
 use super::watches::Listing;
 use crate::api::Unavailable;
+use crate::containment;
 
 const SERVED_FROM_WATCHES: [&str; 5] =
     ["pods", "events", "replicasets.apps", "deployments.apps", "jobs.batch"];
+const WORKLOAD_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "CronJob", "Job", "Pod"];
 /// The most that the rules get of one collection.
 const MAX_OBJECTS: usize = 1000;
 const MAX_BYTES: usize = 8 << 20;
@@ -30,10 +33,50 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_secs(5);
 /// For a pod's logs and sockets, which cost a request to its node. They are read earlier if the pod changes.
 const POD_EVIDENCE_MAX_AGE: Duration = Duration::from_secs(30);
 
+#[derive(Default)]
 pub struct Problems {
+    /// Each cause is in one of these.
     pub found: Vec<Explanation>,
+    /// The objects whose causes are all in `found`.
+    pub affected: Vec<Explanation>,
     /// What could not be read.
     pub unseen: Vec<why::Unseen>,
+}
+
+impl Problems {
+    /// Workloads keep their causes, since those of other objects usually lead to one.
+    fn new(all: Vec<Explanation>, unseen: Vec<why::Unseen>) -> Problems {
+        let is_workload = |one: &Explanation| WORKLOAD_KINDS.contains(&one.kind.as_str());
+        let mut stated = Vec::from_iter(all.iter().filter(|one| is_workload(one)).cloned());
+
+        let mut problems = Problems { found: Vec::new(), affected: Vec::new(), unseen };
+        for explanation in all {
+            let mut rest = explanation.clone();
+            if is_workload(&explanation) {
+                problems.found.push(explanation);
+            } else if rest.drop_causes_of(&stated) {
+                stated.push(explanation);
+                problems.found.push(rest);
+            } else {
+                problems.affected.push(explanation);
+            }
+        }
+        problems
+    }
+
+    pub fn concern(&self, kind: &str, namespace: &str, name: &str) -> bool {
+        containment::spend((self.found.len() + self.affected.len()) * COMPARISON_COST);
+        let mut all = self.found.iter().chain(&self.affected);
+        all.any(|one| one.name == name && one.namespace == namespace && one.kind == kind)
+    }
+
+    /// An object's state, unless that hides a problem which the overview shows.
+    pub fn state_of(&self, kind: &str, namespace: &str, name: &str, own: &State) -> State {
+        if own.health >= Health::Healthy && self.concern(kind, namespace, name) {
+            return State::new(Health::Broken, "Has a problem");
+        }
+        own.clone()
+    }
 }
 
 /// The problems in one namespace, or in all if it is empty.
@@ -46,7 +89,7 @@ pub fn problems(cluster: &Arc<Cluster>, namespace: &str) -> Loaded<Problems> {
         for explanation in &mut found {
             explanation.select_cluster(&source.session.cluster_flags);
         }
-        Ok(Problems { found, unseen })
+        Ok(Problems::new(found, unseen))
     })
 }
 

@@ -356,14 +356,12 @@ impl Entry {
         self.owner_uids.iter().any(|owner| owner == uid)
     }
 
-    /// Whether each of the lowercase words occurs in the name, namespace, labels or cells.
-    pub fn matches(&self, words: &str) -> bool {
+    /// Whether a lowercase word occurs in the name, namespace, labels or cells.
+    pub fn mentions(&self, word: &str) -> bool {
         let node = self.volume.as_ref().map(|volume| &volume.node);
-        words.split_whitespace().all(|word| {
-            let mut texts =
-                [&self.name, &self.namespace, &self.labels].into_iter().chain(&self.cells).chain(node);
-            texts.any(|text| text.to_lowercase().contains(word))
-        })
+        let mut texts =
+            [&self.name, &self.namespace, &self.labels].into_iter().chain(&self.cells).chain(node);
+        texts.any(|text| text.to_lowercase().contains(word))
     }
 
     /// About how much memory it takes.

@@ -11,6 +11,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
+use crate::cluster::diagnosis;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{COMPARISON_COST, Entry, Health, State};
 use crate::cluster::watches::Listing;
@@ -94,6 +95,7 @@ pub fn picture(view: &View<'_>, target: &ObjectRef, workload: &Value) -> Markup 
     let pods = map.add_pods(workload);
     map.add_services(workload, &pods);
     map.add_ingresses(&target.name);
+    map.mark_problems();
     map.render()
 }
 
@@ -293,6 +295,22 @@ impl Map<'_> {
                     self.edges.push(Edge { from, to, is_broken: true });
                 }
             }
+        }
+    }
+
+    /// The map does not wait for the rules, which read much more.
+    fn mark_problems(&mut self) {
+        let Ok(problems) = diagnosis::problems(self.view.cluster, self.namespace) else { return };
+        for (position, vertex) in self.vertices.iter_mut().enumerate() {
+            let ObjectRef { resource, namespace, name } = &vertex.target;
+            let state = problems.state_of(&resource.kind, namespace, name, &vertex.state);
+            if state != vertex.state && vertex.column < Column::Workload {
+                self.edges
+                    .iter_mut()
+                    .filter(|edge| edge.from == position)
+                    .for_each(|edge| edge.is_broken = true);
+            }
+            vertex.state = state;
         }
     }
 

@@ -1,6 +1,7 @@
 //! The pages, and which URL shows which.
 
 mod applications;
+mod causes;
 mod control_plane;
 mod details;
 mod layout;

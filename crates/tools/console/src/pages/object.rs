@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 use small_code::StableSort;
 
-use super::{Page, details, logs, map, nodes, pod, timeline, volumes};
+use super::{Page, causes, details, logs, map, nodes, pod, timeline, volumes};
 use crate::actions::{self, Action};
 use crate::cluster::diagnosis;
 use crate::cluster::discovery::{ObjectRef, WORKLOADS};
@@ -33,13 +33,24 @@ const COMMONLY_OWNED: [&str; 9] = [
 ];
 const MAX_OWNED_RESOURCES: usize = 30;
 
-pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
-    let resource = &target.resource;
-    let tabs: &[&str] = match resource.id.as_str() {
+pub fn tabs_of(resource_id: &str) -> &'static [&'static str] {
+    match resource_id {
         "pods" | "services" | "replicasets.apps" => &["Details", "Logs", "YAML", "Timeline"],
         id if WORKLOADS.contains(&id) => &["Map", "Details", "Logs", "YAML", "Timeline"],
         _ => &["Details", "YAML", "Timeline"],
-    };
+    }
+}
+
+/// As in k9s.
+pub fn hotkey_of_tab(tab: &str) -> Option<&'static str> {
+    [("Details", "d"), ("Logs", "l"), ("YAML", "y")]
+        .into_iter()
+        .find_map(|(name, key)| (name == tab).then_some(key))
+}
+
+pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
+    let resource = &target.resource;
+    let tabs = tabs_of(&resource.id);
     let tab = *tabs.iter().find(|tab| tab.eq_ignore_ascii_case(view.location.get("tab"))).unwrap_or(&tabs[0]);
 
     let object = view.object(target);
@@ -75,7 +86,8 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
         }
         nav.tabs aria-label="Views of the object" {
             @for name in tabs {
-                a href=(view.link_to(target).with("tab", &name.to_lowercase())) aria-current=[(*name == tab).then_some("page")] { (name) }
+                a href=(view.link_to(target).with("tab", &name.to_lowercase())) aria-current=[(*name == tab).then_some("page")]
+                    data-hotkey=[hotkey_of_tab(name)] { (name) }
             }
         }
         (content)
@@ -106,7 +118,7 @@ fn explanation(view: &View<'_>, target: &ObjectRef) -> Markup {
                 section #problems .card.verdict.(if explanation.has_problem() { "broken" } else { "neutral" }) {
                     h2 { @if explanation.has_problem() { "What is wrong" } @else { "Notes" } }
                     h3 { (widgets::statement(&why::text!("{} {} {}", explanation.kind, explanation.name, explanation.state))) " " (widgets::outage_badge(&explanation)) }
-                    (widgets::cause_tree(view, &target.namespace, &explanation.causes))
+                    (causes::tree(view, &target.namespace, &explanation.causes))
                     (widgets::unseen_by_explanation(&explanation.unseen))
                 }
             }

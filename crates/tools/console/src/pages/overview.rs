@@ -62,8 +62,22 @@ fn problems(view: &View<'_>) -> Markup {
                     (widgets::remainder(found.len(), MAX_PROBLEMS))
                 }
             }
+            @if !problems.affected.is_empty() {
+                ul.affected aria-label="Affected by these problems" {
+                    @for explanation in problems.affected.iter().take(MAX_PROBLEMS) { li { (widgets::contained(&|| affected(view, explanation))) } }
+                }
+                (widgets::remainder(problems.affected.len(), MAX_PROBLEMS))
+            }
             (widgets::unseen_by_explanation(&problems.unseen))
         }
+    }
+}
+
+fn affected(view: &View<'_>, explanation: &Explanation) -> Markup {
+    let Explanation { api_version, kind, namespace, name, state, .. } = explanation;
+    html! {
+        span.subjects { (widgets::kind_link(view, api_version, kind, namespace, name)) } " " (widgets::statement(state)) " as a result "
+        (widgets::outage_badge(explanation)) " " span.tag { (namespace) }
     }
 }
 
@@ -87,7 +101,7 @@ fn problem(view: &View<'_>, explanation: &Explanation) -> Markup {
                 @if !namespace.is_empty() { span.tag { (namespace) } }
                 @if let Some(link) = &link { a.button.end href=(link.with("tab", "timeline")) { "What changed?" } }
             }
-            (widgets::cause_tree(view, namespace, causes))
+            (super::causes::tree(view, namespace, causes))
         }
     }
 }

@@ -1,17 +1,23 @@
 //! Helm's releases, with their revisions and objects.
 
 use std::cmp::Reverse;
+use std::sync::Arc;
 
+use api_machinery::shell::ShellCommand;
+use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
+use serde_json::Value;
 use small_code::StableSort;
 
 use super::Page;
 use crate::actions::{self, Action};
 use crate::api::{self, Unavailable};
+use crate::cluster::diagnosis;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{Entry, Health, State};
 use crate::cluster::lookups::{Freshness, Loaded};
 use crate::cluster::watches::Listing;
+use crate::filter::Filter;
 use crate::helm::{self, MAX_OBJECTS, Objects, Release};
 use crate::view::View;
 use crate::widgets::{self, card};
@@ -84,10 +90,10 @@ fn revision_cells(view: &View<'_>, secret: &Entry) -> Markup {
 }
 
 pub fn list(view: &View<'_>) -> Page {
-    let search = view.search();
+    let filter = Filter::of(view);
     let mut listing = list_revisions(view, view.namespace);
     listing.entries.dedup_by(|a, b| a.namespace == b.namespace && release_name(a) == release_name(b));
-    listing.entries.retain(|secret| secret.matches(&search));
+    listing.entries.retain(|secret| filter.matches(secret));
 
     let (shown, pager) = widgets::paginate(view, &listing.entries, ROWS_PER_PAGE);
     let rows = html! {
@@ -105,6 +111,8 @@ pub fn list(view: &View<'_>) -> Page {
         (widgets::listing_notice(&listing))
         @if !shown.is_empty() {
             div.card { (widgets::table("Releases", &headings, rows)) }
+        } @else if let Some(error) = &filter.error {
+            (widgets::error_notice(error))
         } @else if listing.is_complete() {
             (widgets::empty("No releases found", "Those that Helm keeps in Secrets appear here."))
         }
@@ -132,6 +140,7 @@ pub fn page(view: &View<'_>, namespace: &str, name: &str) -> Page {
         (widgets::listing_notice(&listing))
         @if let Some(latest) = listing.entries.first() {
             (card("Revisions", html! { (widgets::table("Revisions", &headings, rows)) (pager) }))
+            (rollback(view, &listing.entries))
             @if let Ok(found) = read_release(view, latest, "manifest", Release::objects) {
                 (card("Objects", objects(view, namespace, Option::as_ref(&found))))
             }
@@ -146,12 +155,60 @@ fn objects(view: &View<'_>, namespace: &str, objects: Option<&Objects>) -> Marku
     let Some(objects) = objects else {
         return html! { p.notice { "The manifest is not valid YAML. `helm get manifest` prints it." } };
     };
+    let problems = diagnosis::problems(view.cluster, namespace).unwrap_or_default();
+    let mut rows = Vec::from_iter(objects.references.iter().map(|object| {
+        let namespace = object["namespace"].as_str().unwrap_or(namespace);
+        let state = problems.state_of(
+            object.str_field("kind"),
+            namespace,
+            object.str_field("name"),
+            &state_of(view, object, namespace),
+        );
+        (object, namespace, state)
+    }));
+    rows.stable_sort_by_key(|(_, _, state)| state.health);
+
     html! {
         ul.rows {
-            @for object in &objects.references {
-                li { (widgets::reference_link(view, object, object["namespace"].as_str().unwrap_or(namespace))) }
+            @for (object, namespace, state) in &rows {
+                li.line { (widgets::reference_link(view, object, namespace)) span.end { (state) } }
             }
         }
         (widgets::remainder(objects.total, MAX_OBJECTS))
     }
+}
+
+fn state_of(view: &View<'_>, object: &Value, namespace: &str) -> State {
+    let Ok(catalog) = view.cluster.catalog() else { return State::default() };
+    let Some(resource) = catalog.find_kind(object.str_field("apiVersion"), object.str_field("kind")) else {
+        return State::new(Health::Broken, "Kind not served");
+    };
+
+    let listing = view.list(&resource.id, if resource.is_namespaced { namespace } else { "" });
+    match listing.find(object.str_field("name")) {
+        Some(entry) if entry.state.text.is_empty() => State::new(Health::Neutral, "Exists"),
+        Some(entry) => entry.state.clone(),
+        None if listing.is_complete() => State::new(Health::Broken, "Missing"),
+        None => State::new(Health::Neutral, if listing.is_forbidden() { "No access" } else { "Unknown" }),
+    }
+}
+
+/// Only Helm can roll back, since that runs the chart's hooks. `revisions` begin with the newest.
+fn rollback(view: &View<'_>, revisions: &[Arc<Entry>]) -> Markup {
+    let mut earlier = revisions.iter().skip(1);
+    let Some(good) = earlier.find(|secret| matches!(secret.label("status"), Some("deployed" | "superseded")))
+    else {
+        return html! {};
+    };
+
+    let command = ShellCommand::new("helm rollback")
+        .operand(release_name(good))
+        .operand(&revision(good).to_string())
+        .in_namespace(&good.namespace);
+    let command = why::select_cluster(command, &view.cluster.session.cluster_flags);
+    let content = html! {
+        p.muted { "Revision " (revision(good)) " is the last earlier one that was deployed. If Argo CD or Flux manages the release, revert the commit instead." }
+        (widgets::commands(&[command.to_string()]))
+    };
+    card("Roll back", content)
 }

@@ -7,10 +7,12 @@ use maud::{Markup, html};
 use serde_json::json;
 use small_code::StableSort;
 
-use super::{Page, nodes, search, volumes};
-use crate::cluster::discovery::{Catalog, Resource};
+use super::{Page, nodes, object, search, volumes};
+use crate::actions::RowActions;
+use crate::cluster::discovery::{Catalog, ObjectRef, Resource};
 use crate::cluster::entry::{Compute, Entry, Health, State};
 use crate::cluster::watches::Listing;
+use crate::filter::Filter;
 use crate::view::View;
 use crate::{actions, widgets};
 
@@ -32,7 +34,7 @@ pub fn index(view: &View<'_>, catalog: &Catalog) -> Page {
                 section.card {
                     h2 { @if group[0].group.is_empty() { "core" } @else { (group[0].group) } }
                     @for resource in group {
-                        a data-row href=(view.link(&["resources", &resource.id])) {
+                        a data-row href=(view.link(&["resources", &resource.id])) data-exact[resource.has_name(&search)] {
                             (resource.title()) " " span.muted { (resource.short_names.join(", ")) }
                         }
                     }
@@ -119,6 +121,9 @@ impl Column<'_> {
                 Source::Memory(usage) => { (usage(view, entry).map_or("–".into(), |used| widgets::format_bytes(used.memory))) }
                 Source::Volume(field) => { (volumes::cell(view, entry.volume.as_deref(), field)) }
                 _ if self.name == "Status" && *health < Health::Healthy => { (State::new(*health, text)) }
+                _ if self.name == "Object" && !entry.referred_kind.is_empty() => {
+                    (widgets::kind_link(view, "", &entry.referred_kind, &entry.namespace, &entry.refers_to))
+                }
                 // Without the server's "(5m ago)".
                 _ if self.name == "Restarts" => { (text.split(" (").next().unwrap_or(text)) }
                 _ if text == "<none>" => { span.muted { "–" } }
@@ -197,8 +202,8 @@ fn columns<'a>(view: &View<'_>, resource: &Resource, listing: &'a Listing) -> Ve
 pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
     let listing = view.list(&resource.id, view.namespace);
     let columns = columns(view, resource, &listing);
-    let search = view.search();
-    let mut rows: Vec<_> = listing.entries.iter().filter(|entry| entry.matches(&search)).collect();
+    let filter = Filter::of(view);
+    let mut rows: Vec<_> = listing.entries.iter().filter(|entry| filter.matches(entry)).collect();
 
     let sorted_by = match view.location.get("sort") {
         "" if resource.kind == "Event" => "Last Seen",
@@ -214,13 +219,14 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
     let (shown, pager) = widgets::paginate(view, &rows, ROWS_PER_PAGE);
     let title = resource.title();
     let tools = html! {
-        span #count .muted { @if !search.is_empty() { (rows.len()) " of " } (widgets::count(listing.entries.len(), "object")) }
+        span #count .muted { @if !filter.is_empty() { (rows.len()) " of " } (widgets::count(listing.entries.len(), "object")) }
         @if listing.columns.iter().any(|column| column.is_wide) { (widgets::checkbox(view, "wide", "All columns")) }
         (widgets::search_box(view, "Search names, labels, columns"))
         (actions::create_button(view, &resource.id))
     };
 
     let buttons = actions::selection_buttons(view, resource);
+    let row_actions = RowActions::of(view, resource);
     let is_selectable = !buttons.0.is_empty();
     let content = html! {
         (widgets::listing_notice(&listing))
@@ -231,6 +237,7 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
                         tr {
                             @if is_selectable { td.select { input #select-all type="checkbox" aria-label="Select all rows"; } }
                             @for column in &columns { (heading(view, column.name, sorted_by)) }
+                            td.row-actions {}
                         }
                     }
                     tbody {
@@ -238,13 +245,16 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
                             tr id={ (entry.namespace) "/" (entry.name) } {
                                 @if is_selectable { (selection_cell(entry)) }
                                 @for column in &columns { td { (widgets::contained(&|| column.cell(view, resource, entry))) } }
+                                (actions_cell(view, &row_actions, &ObjectRef::new(resource, &entry.namespace, &entry.name)))
                             }
                         }
                     }
                 }
             }
+        } @else if let Some(error) = &filter.error {
+            (widgets::error_notice(error))
         } @else if !listing.entries.is_empty() {
-            (widgets::empty("Nothing matches", "Try fewer words, or a label such as app=web."))
+            (widgets::empty("Nothing matches", "Try fewer words, !word, one|other, or a label selector such as app=web."))
         } @else if listing.is_complete() {
             @let scope = if resource.is_namespaced && !view.namespace.is_empty() { view.namespace } else { "the cluster" };
             (widgets::empty(&format!("No {title} in {scope}"), "New ones appear here as they are created."))
@@ -255,10 +265,26 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
     Page::new(&title, tools, content)
 }
 
+fn actions_cell(view: &View<'_>, row_actions: &RowActions, target: &ObjectRef) -> Markup {
+    let tabs = object::tabs_of(&target.resource.id)
+        .iter()
+        .filter_map(|tab| Some((*tab, object::hotkey_of_tab(tab)?)));
+    html! {
+        td.row-actions {
+            div {
+                @for (tab, key) in tabs {
+                    a.button href=(view.link_to(target).with("tab", &tab.to_lowercase())) data-hotkey=(key) title=(key) data-label=(tab) {}
+                }
+                (row_actions.buttons(view, target))
+            }
+        }
+    }
+}
+
 fn selection_cell(entry: &Entry) -> Markup {
     let selected = json!({"namespace": entry.namespace, "name": entry.name});
     // With the UID, a successor of the same name does not inherit the mark.
-    html! { td.select { input id={ "select-" (entry.uid) } type="checkbox" data-select=(selected) aria-label={ "Select " (entry.name) }; } }
+    html! { td.select { input id={ "select-" (entry.uid) } type="checkbox" data-select=(selected) data-hotkey=" " aria-label={ "Select " (entry.name) }; } }
 }
 
 fn heading(view: &View<'_>, name: &str, sorted_by: &str) -> Markup {

@@ -44,9 +44,12 @@ const MIN_FRAME_INTERVAL: Duration = Duration::from_millis(200);
 /// Ages advance, and lookups expire, without any change.
 const MAX_FRAME_INTERVAL: Duration = Duration::from_secs(1);
 const PLAIN_TEXT: &str = "text/plain; charset=utf-8";
-const SCRIPTS: [(&str, &str); 4] = [
+const SCRIPTS: [(&str, &str); 7] = [
     ("/console.js", include_str!("../../assets/console.js")),
     ("/common.js", include_str!("../../assets/common.js")),
+    ("/editor.js", include_str!("../../assets/editor.js")),
+    ("/vendor/prism-code-editor.js", include_str!("../../assets/vendor/prism-code-editor.js")),
+    ("/rows.js", include_str!("../../assets/rows.js")),
     ("/logs.js", include_str!("../../assets/logs.js")),
     ("/shell.js", include_str!("../../assets/shell.js")),
 ];
@@ -115,6 +118,9 @@ async fn respond(
     match (request.method(), uri.path()) {
         (&Method::GET, "/console.css") => {
             full_response("text/css", include_str!("../../assets/console.css").into())
+        }
+        (&Method::GET, "/vendor/prism-code-editor.css") => {
+            full_response("text/css", include_str!("../../assets/vendor/prism-code-editor.css").into())
         }
         (&Method::GET, "/icon.svg") => {
             full_response("image/svg+xml", include_str!("../../assets/icon.svg").into())

@@ -175,7 +175,11 @@ test('markup in an annotation stays text, through an edit, a deletion and its re
   await press('Edit');
   const yaml = await page.inputValue('textarea');
   await page.fill('textarea', `${yaml}misspelled: 1\n`);
-  assert.equal((await page.innerText('#line-numbers')).split('\n').at(-1), `${yaml.split('\n').length + 1}`);
+  assert.equal(await page.locator('.pce-line').count(), yaml.split('\n').length + 1);
+  await see(page, '.token.key', 'misspelled');
+  await page.keyboard.press('Tab');
+  assert.equal(await page.inputValue('textarea'), `${yaml}misspelled: 1\n  `);
+  assert.equal(await page.locator('#injected').count(), 0);
   await press('Review', '#dialog');
   await see(page, '#dialog [role=alert]', 'misspelled');
   await page.fill('textarea', yaml.replace('greeting: hello', "greeting: it's <b id=injected>"));
@@ -408,6 +412,51 @@ test('objects of any kind are found, with details and usage', async () => {
   await see(page, '#details', /8080\/TCP http.*from ConfigMap settings.*cpu: 250m/);
 });
 
+test("lists have k9s's keys, and take label selectors", async () => {
+  await visit(page, '/?ns=shop');
+  await page.keyboard.type(':deploy\n');
+  await see(page, 'h1', 'Deployments');
+  await visit(page, '/resources/pods?ns=shop');
+  for (const [filter, row] of [['app notin (web,cart) !Completed', /^orders-0/], ['app in (web', /Invalid label selector/], ['app=orders', /^orders-0/]]) {
+    await page.fill('#search', filter);
+    await see(page, 'tbody tr:only-child, #main [role=alert]', row);
+  }
+  await page.keyboard.press('Enter');
+  await see(page, 'tr:focus-within [data-label=Shell]');
+  await assertAccessible(page);
+
+  for (const [key, title] of [['s', 'Open a shell in orders-0'], ['Control+d', 'Delete orders-0'], ['e', 'Edit orders-0']]) {
+    await page.focus('tbody [data-row]');
+    await page.keyboard.press(key);
+    await see(page, '#dialog h2', title);
+    await page.keyboard.press('Escape');
+  }
+  await page.focus('tbody [data-row]');
+  await page.keyboard.press('l');
+  await see(page, '#log', 'order ');
+  await page.keyboard.press('y');
+  await see(page, '#yaml', 'kind: Pod');
+});
+
+test('all pages agree on a problem, which is shown once and remedied with a button', async (context) => {
+  await routeForecasts(context);
+  kubectl(`patch service web --type=json -p '[{"op": "replace", "path": "/spec/ports/0/targetPort", "value": 81}]'`);
+  await visit(page, '/applications?ns=shop');
+  await see(page, '.application.broken', /^web.*has a problem/i);
+  await visit(page, WEB);
+  await see(page, '.vertex.broken', /^Serviceweb.*Has a problem/);
+
+  await visit(page, '/?ns=shop');
+  await see(page, '.problem', /Service web.*targetPort 81/s);
+  assert.equal((await page.innerText('#problems')).match(/leads to targetPort 81/g).length, 1);
+  await assertAccessible(page);
+  await press('Apply', '.problem:has-text("targetPort 81")');
+  await see(page, '#dialog ins', '8080');
+  assert.match(await readForecast(), /editing Service shop.web/);
+  await confirm('kubectl patch services/web');
+  assert.equal(field('service/web', '.spec.ports[0].targetPort'), '8080');
+});
+
 test('a Helm release shows its revisions, and its values only when asked', async () => {
   const chart = `${KUBECONFIG}.chart`;
   mkdirSync(`${chart}/templates`, { recursive: true });
@@ -418,7 +467,9 @@ test('a Helm release shows its revisions, and its values only when asked', async
   await visit(page, '/helm');
   await see(page, 'tr:only-child', 'checkoutshop2deployedtill-1.2.3');
   await page.click('td a:text("checkout")');
-  await see(page, '#main[aria-busy=false]', /superseded.*ServiceAccount till/);
+  await see(page, '#main[aria-busy=false]', /superseded.*helm rollback checkout 1 -n shop --kube-context=.*ServiceAccount till\s*Exists/s);
+  kubectl('delete serviceaccount till');
+  await see(page, 'li:has(.broken)', /ServiceAccount till\s*Missing/);
   assert.doesNotMatch(await page.content(), /new-pin/);
   await press('Reveal', '#main');
   await see(page, '#dialog', 'pin: new-pin');

@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 
 use api_machinery::meta;
 use clap::ValueEnum;
+use import::copy::Objects;
 use serde_json::Value;
 use small_code::StableSort;
 
 use crate::objects::{find, locate};
-use crate::prepare::PreparedCluster;
 use crate::release::{self, has_entry};
 
 pub const ARGO_HOOK: &str = "argocd.argoproj.io/hook";
@@ -88,14 +88,15 @@ pub struct Sync {
 
 impl Sync {
     /// `previous` are the objects of the commit that is deployed. Without a deployer, the objects tell it.
+    /// `has_read` says whether `live` has all objects of a resource in a namespace.
     pub fn plan(
         objects: Vec<Value>,
         previous: Option<Vec<Value>>,
         deployer: Option<Deployer>,
         namespace: &str,
-        cluster: &PreparedCluster,
+        live: &Objects,
+        has_read: &dyn Fn(&str, &str) -> bool,
     ) -> Sync {
-        let live = &cluster.state.objects;
         let has_previous = previous.is_some();
         let previous = previous.unwrap_or_default();
         let deployer = deployer.or_else(|| Deployer::named_by(&objects)).unwrap_or_else(|| {
@@ -126,11 +127,9 @@ impl Sync {
             }
             match live.at(&location.key) {
                 // The copy has no annotations of Secrets.
-                Some(existing) if meta::kind(&existing) != "Secret" => sync.add_prune(existing, cluster),
-                Some(_) => sync.add_prune(object, cluster),
-                None if !cluster.has_read(&location.resource, meta::namespace(&object)) => {
-                    sync.unread.push(object)
-                }
+                Some(existing) if meta::kind(&existing) != "Secret" => sync.add_prune(existing, live),
+                Some(_) => sync.add_prune(object, live),
+                None if !has_read(&location.resource, meta::namespace(&object)) => sync.unread.push(object),
                 None => {}
             }
         }
@@ -141,7 +140,7 @@ impl Sync {
         for object in objects {
             match deployer {
                 Deployer::Argocd => sync.add_for_argo(object),
-                Deployer::Flux => sync.add_for_flux(object, cluster),
+                Deployer::Flux => sync.add_for_flux(object, live),
             }
         }
         sync.tasks.stable_sort_by_key(|task| task.wave);
@@ -152,7 +151,7 @@ impl Sync {
         self.tasks.chunk_by(|a, b| a.wave == b.wave)
     }
 
-    fn add_prune(&mut self, object: Value, cluster: &PreparedCluster) {
+    fn add_prune(&mut self, object: Value, live: &Objects) {
         let (is_kept, wave) = match self.deployer {
             Deployer::Argocd => (has_entry(&object, ARGO_OPTIONS, "Prune=false"), wave_of(&object)),
             Deployer::Flux => {
@@ -160,7 +159,7 @@ impl Sync {
                     ["prune", "reconcile"].iter().any(|key| has_flux_setting(&object, key, "disabled"));
                 let is_ignored = has_flux_setting(&object, "ssa", "Ignore");
                 (
-                    is_disabled || is_ignored || kustomization_of(&object, cluster)["spec"]["prune"] == false,
+                    is_disabled || is_ignored || kustomization_of(&object, live)["spec"]["prune"] == false,
                     i64::MAX,
                 )
             }
@@ -214,8 +213,8 @@ impl Sync {
         }
     }
 
-    fn add_for_flux(&mut self, object: Value, cluster: &PreparedCluster) {
-        let existing = find(&cluster.state.objects, &object, &self.namespace).unwrap_or_default();
+    fn add_for_flux(&mut self, object: Value, live: &Objects) {
+        let existing = find(live, &object, &self.namespace).unwrap_or_default();
         let is_set =
             |key, value| [&object, &existing].iter().any(|version| has_flux_setting(version, key, value));
         if is_set("ssa", "Ignore")
@@ -226,7 +225,7 @@ impl Sync {
         }
 
         let is_forced =
-            is_set("force", "enabled") || kustomization_of(&existing, cluster)["spec"]["force"] == true;
+            is_set("force", "enabled") || kustomization_of(&existing, live)["spec"]["force"] == true;
         let operation = if is_forced { Operation::Force } else { Operation::Apply };
         self.tasks.push(Task { wave: (Phase::Main, 0), operation, object });
     }
@@ -260,12 +259,8 @@ fn has_flux_setting(object: &Value, name: &str, wanted: &str) -> bool {
 }
 
 /// Null if the user may not read it. It then counts as pruning, and as not forcing.
-fn kustomization_of(object: &Value, cluster: &PreparedCluster) -> Value {
+fn kustomization_of(object: &Value, live: &Objects) -> Value {
     let [namespace, name] = ["namespace", "name"]
         .map(|field| meta::label(object, &format!("{FLUX_PREFIX}{field}")).unwrap_or_default());
-    cluster
-        .state
-        .objects
-        .get("kustomizations.kustomize.toolkit.fluxcd.io", namespace, name)
-        .unwrap_or_default()
+    live.get("kustomizations.kustomize.toolkit.fluxcd.io", namespace, name).unwrap_or_default()
 }

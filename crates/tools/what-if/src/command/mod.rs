@@ -109,7 +109,8 @@ async fn build_report(
                     manifests.previous,
                     *deployer,
                     &namespace,
-                    &cluster,
+                    live,
+                    &|resource, namespace| cluster.has_read(resource, namespace),
                 ))
             } else {
                 Change::Apply { objects: manifests.objects, namespace }

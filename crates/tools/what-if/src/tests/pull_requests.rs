@@ -31,7 +31,15 @@ fn without_secrets(mut copy: ClusterCopy) -> ClusterCopy {
 
 fn commit(copy: &ClusterCopy, deployer: Deployer, previous: &[Value], objects: &[Value]) -> Change {
     let cluster = PreparedCluster::new(copy.clone(), Options::default()).expect("prepared");
-    Change::Sync(Sync::plan(objects.to_vec(), Some(previous.to_vec()), Some(deployer), "default", &cluster))
+    let has_read = |resource: &str, namespace: &str| cluster.has_read(resource, namespace);
+    Change::Sync(Sync::plan(
+        objects.to_vec(),
+        Some(previous.to_vec()),
+        Some(deployer),
+        "default",
+        &cluster.state.objects,
+        &has_read,
+    ))
 }
 
 #[track_caller]

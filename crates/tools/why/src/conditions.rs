@@ -6,7 +6,7 @@ use serde_json::Value;
 use crate::explanation::Cause;
 use crate::text::Quoted;
 
-const HEALTHY_CONDITIONS: [&str; 12] = [
+const HEALTHY_CONDITIONS: [&str; 13] = [
     "Ready",
     "Available",
     "Established",
@@ -19,6 +19,8 @@ const HEALTHY_CONDITIONS: [&str; 12] = [
     "Succeeded",
     "AbleToScale",
     "ScalingActive",
+    // After Flux has rolled an upgrade back, only this one still says why it failed.
+    "Released",
 ];
 const FAILURE_CONDITIONS: [&str; 4] = ["Failed", "Degraded", "Stalled", "Denied"];
 

@@ -32,6 +32,13 @@ const OBJECTS: &str = r#"
   status: {conditions: [{type: Ready, status: "True"}]}
 - apiVersion: helm.toolkit.fluxcd.io/v2
   kind: HelmRelease
+  metadata: {name: undone, namespace: web}
+  status:
+    conditions:
+      - {type: Ready, status: "False", reason: RollbackSucceeded}
+      - {type: Released, status: "False", reason: UpgradeFailed}
+- apiVersion: helm.toolkit.fluxcd.io/v2
+  kind: HelmRelease
   metadata: {name: paused, namespace: shop}
   spec: {suspend: true}
 - apiVersion: external-secrets.io/v1
@@ -109,6 +116,7 @@ async fn each_resource_is_followed_to_its_cause() {
     for (namespace, object, cause) in [
         ("flux", "kustomization/apps", "AuthenticationFailed"),
         ("shop", "helmrelease/paused", "it is suspended"),
+        ("web", "helmrelease/undone", "UpgradeFailed"),
         ("shop", "externalsecret/login", "InvalidProviderConfig"),
         ("shop", "volume/thin", "fewer healthy replicas"),
         ("shop", "volumesnapshot/nightly", "Install snapshot-controller"),

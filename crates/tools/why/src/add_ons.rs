@@ -212,6 +212,12 @@ fn longhorn_volume(volume: &Value) -> Option<Cause> {
         "faulted" => Some(Cause::new("it has no healthy replica").fix(
             "Bring back a node that has one of its replicas. Do not delete them: they may hold the only copy of its data.",
         )),
+        // Its engine is on a node that is down. A volume that is detached or being attached is unknown too.
+        "unknown" if volume["status"]["state"] == "attached" => {
+            let node = volume.str_at("/status/currentNodeID");
+            let cause = Cause::new(text!("it is attached to node {}, which does not report its health", node));
+            Some(cause.because(vec![Reference::object("nodes", "", node)]))
+        }
         _ => None,
     }
 }

@@ -11,10 +11,10 @@ use crate::log_lines::mentions;
 use crate::logs::{Failure, Log, Part};
 use crate::probes::Probe;
 use crate::remedy::Effect;
-use crate::snapshot::{event_text, format_seconds};
+use crate::snapshot::{event_text, format_seconds, uses_pvc};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
-use crate::{changes, devices, hints, images, sources};
+use crate::{changes, devices, hints, images, nodes, sources};
 
 /// An init container that runs for longer is probably stuck.
 const MAX_INIT_SECONDS: i64 = 600;
@@ -191,13 +191,23 @@ fn setup_cause(container: &ContainerSubject<'_>) -> Option<Cause> {
     let is_about_setup = |reason: &str| {
         (reason.starts_with("Failed") && reason != "FailedScheduling") || reason == "NetworkNotReady"
     };
-    let event = pod.snapshot.latest_warning(pod.uid(), is_about_setup)?;
+    // The kubelet's later events only say that it waits for the attachment.
+    let failed_attachment = pod
+        .snapshot
+        .latest_event(pod.uid(), |event| {
+            matches!(event.reason.as_deref(), Some("FailedAttachVolume" | "SuccessfulAttachVolume"))
+        })
+        .filter(|event| event.reason.as_deref() == Some("FailedAttachVolume"));
+    let event = failed_attachment.or_else(|| pod.snapshot.latest_warning(pod.uid(), is_about_setup))?;
     Some(setup_failure(container, event))
 }
 
 fn setup_failure(container: &ContainerSubject<'_>, event: &Event) -> Cause {
     let mut because = unresolved_sources(container);
     because.extend(tiny_memory_limit(container));
+    if event.reason.as_deref() == Some("FailedAttachVolume") {
+        because.extend(volume_on_lost_node(container));
+    }
 
     let text = event_text(event);
     let cause = Cause::new(text!("its setup fails: {}", text)).because(because);
@@ -210,6 +220,24 @@ fn setup_failure(container: &ContainerSubject<'_>, event: &Event) -> Cause {
         Some((_, fix)) if is_about_volume && cause.because.is_empty() => cause.fix(*fix),
         _ => cause,
     }
+}
+
+fn volume_on_lost_node(container: &ContainerSubject<'_>) -> Option<Cause> {
+    let (snapshot, pod) = (container.pod.snapshot, &container.pod.object);
+    let mut claims = pod
+        .array_at("/spec/volumes")
+        .iter()
+        .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+    let holder = claims.find_map(|claim| {
+        snapshot.pods.iter().find(|other| uses_pvc(other, claim) && nodes::has_lost_node(snapshot, other))
+    })?;
+
+    let node = pod_rules::status::node_name(holder);
+    let cause = Cause::new(text!("its volume is still in use on node {}, which has stopped reporting", node));
+    Some(cause.fix(
+        "Bring that node back. Or make sure that it is off, since two writers destroy the data, and give it the taint \
+         node.kubernetes.io/out-of-service:NoExecute.",
+    ))
 }
 
 /// `128m` is an eighth of a byte.

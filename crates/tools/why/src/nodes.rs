@@ -1,6 +1,6 @@
 //! Explains nodes.
 
-use k8s_openapi::api::core::v1::{Node, NodeCondition};
+use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use pod_rules::node_problems;
 use serde_json::Value;
 
@@ -8,7 +8,7 @@ use crate::explanation::{Cause, Diagnosis};
 use crate::local_volumes::disk;
 use crate::node_state::{DISK_PRESSURE, is_cordoned, problem_conditions, readiness};
 use crate::similar::is_similar;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, node_named};
 use crate::text::Quoted;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, node: &Node) -> Diagnosis {
@@ -122,6 +122,11 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
         // Any other type could pass for a heading.
         (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
     }
+}
+
+/// Whether the pod's node has stopped reporting, so that its status is no longer known.
+pub fn has_lost_node(snapshot: &ClusterSnapshot, pod: &Pod) -> bool {
+    node_named(snapshot, pod_rules::status::node_name(pod)).is_some_and(|node| readiness(node) == "Unknown")
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ use crate::remedy::{self, Effect, Verb};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 use crate::sources::{self, Source};
 use crate::subject::{ContainerSubject, PodSubject, START_SECONDS};
-use crate::{conditions, pods};
+use crate::{conditions, nodes, pods};
 
 /// The kubelet's longest back-off, with a margin.
 const MAX_BACKOFF_SECONDS: i64 = 330;
@@ -77,6 +77,11 @@ pub fn recent_changes(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> 
     };
 
     let failure = Failure::of(snapshot, object);
+    let unready = Vec::from_iter(failure.pods.iter().filter(|pod| !status::is_ready(pod)));
+    if !unready.is_empty() && unready.iter().all(|pod| nodes::has_lost_node(snapshot, pod)) {
+        return Vec::new();
+    }
+
     let mut judged = failure.configuration_changes(object.pointer(pod_spec).unwrap_or(&Value::Null));
 
     // If the failure followed a change of the configuration, earlier changes of the object itself had worked.

@@ -56,6 +56,10 @@ const OBJECTS: &str = r#"
   status: {robustness: degraded, conditions: [{type: Restore, status: "False"}]}
 - apiVersion: longhorn.io/v1beta2
   kind: Volume
+  metadata: {name: stranded, namespace: web}
+  status: {robustness: unknown, state: attached, currentNodeID: n1}
+- apiVersion: longhorn.io/v1beta2
+  kind: Volume
   metadata: {name: detached, namespace: shop}
   status: {robustness: unknown, conditions: [{type: Scheduled, status: "True"}]}
 - apiVersion: snapshot.storage.k8s.io/v1
@@ -118,6 +122,7 @@ async fn each_resource_is_followed_to_its_cause() {
         ("shop", "helmrelease/paused", "it is suspended"),
         ("web", "helmrelease/undone", "UpgradeFailed"),
         ("shop", "externalsecret/login", "InvalidProviderConfig"),
+        ("web", "volume/stranded", "attached to node n1"),
         ("shop", "volume/thin", "fewer healthy replicas"),
         ("shop", "volumesnapshot/nightly", "Install snapshot-controller"),
         ("flux", "volumesnapshot/untaken", "absent.example has not begun"),

@@ -298,6 +298,28 @@ says: |
     -> Check that the driver's node plugin runs on this node.
 ---
 objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: moved, namespace: default, uid: e}
+  spec: {nodeName: n1, containers: [{name: c}], volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]}
+  status:
+    phase: Pending
+    containerStatuses: [{name: c, image: x, imageID: "", ready: false, restartCount: 0, state: {waiting: {reason: ContainerCreating}}}]
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: old, namespace: default, uid: o}
+  spec: {nodeName: n2, containers: [{name: c}], volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]}
+- {apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data, namespace: default}, status: {phase: Bound}}
+- {apiVersion: v1, kind: Node, metadata: {name: n2}, status: {conditions: [{type: Ready, status: Unknown}]}}
+- {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e}, type: Warning, reason: FailedAttachVolume, message: Multi-Attach error, lastTimestamp: "2026-01-01T00:00:00Z"}
+- {apiVersion: v1, kind: Event, metadata: {name: e2}, involvedObject: {uid: e}, type: Warning, reason: FailedMount, message: waiting, lastTimestamp: "2026-01-01T00:01:00Z"}
+says: |
+  Pod default/moved does not start.
+    Container c: its setup fails: “FailedAttachVolume: Multi-Attach error”
+      its volume is still in use on node n2, which has stopped reporting
+      -> Bring that node back. Or make sure that it is off, since two writers destroy the data, and give it the taint node.kubernetes.io/out-of-service:NoExecute.
+---
+objects:
 - {apiVersion: v1, kind: Pod, metadata: {name: lost, namespace: default, uid: e}, spec: {nodeName: n1, containers: [{name: c}]}, status: {phase: Pending}}
 - {apiVersion: v1, kind: Node, metadata: {name: n1}, status: {conditions: [{type: Ready, status: Unknown, message: Kubelet stopped posting node status.}]}}
 says: |

@@ -97,8 +97,8 @@ impl Sync {
         live: &Objects,
         has_read: &dyn Fn(&str, &str) -> bool,
     ) -> Sync {
-        let has_previous = previous.is_some();
         let previous = previous.unwrap_or_default();
+        let has_previous = !previous.is_empty();
         let deployer = deployer.or_else(|| Deployer::named_by(&objects)).unwrap_or_else(|| {
             let existing = Vec::from_iter(
                 objects.iter().chain(&previous).filter_map(|object| find(live, object, namespace)),

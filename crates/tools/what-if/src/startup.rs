@@ -118,7 +118,7 @@ fn closed_probe_port(container: &Value, sockets: Option<&[Value]>) -> Option<Tex
                     sockets.is_some_and(|sockets| !sockets.iter().any(|socket| socket["port"] == port));
                 if is_closed && request["host"].is_null() {
                     return Some(text!(
-                        "fails its {}: going by today's pod, nothing listens on port {}",
+                        "fails its {}: going by today's pod and its new settings, nothing listens on port {}",
                         probe,
                         port
                     ));

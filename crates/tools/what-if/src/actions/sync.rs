@@ -18,7 +18,7 @@ pub async fn run(sync: &Sync, mut steps: Steps<'_>) -> Result<()> {
     let pruning = if sync.has_previous {
         "and prunes what they have dropped"
     } else {
-        "and nothing is pruned; --from names the previous ones"
+        "and nothing is pruned, since --from gave no previous objects"
     };
     steps.log.assumptions.push(text!(
         "{} applies the manifests, {}.",

@@ -8,6 +8,7 @@ use why::{AddressOrigin, Cause, CauseKind, Connection, Explanation, Survey, text
 
 use super::causes::{describe, problems};
 use super::copies::Copies;
+use super::stale_variables::pod_with_old_values;
 use crate::change::{abbreviate, count};
 use crate::effects::Comparison;
 use crate::finding::{Category, Finding, Outcome, Subject};
@@ -54,7 +55,13 @@ pub async fn check<'a>(
     for (workload, pod) in
         comparison.new_pods.iter().filter(|(workload, _)| namespaces.contains(&workload.namespace))
     {
-        connections.insert(workload, survey.connections(pod).await);
+        let mut own = survey.connections(pod).await;
+        if let Some(stale) = pod_with_old_values(comparison, workload, pod) {
+            let mut kept = survey.connections(&stale).await;
+            kept.retain(|old| !own.iter().any(|new| new.address == old.address));
+            own.extend(kept);
+        }
+        connections.insert(workload, own);
     }
     connections.retain(|_, own| !own.is_empty());
 

@@ -5,6 +5,7 @@ mod copies;
 mod diagnosis;
 mod network_policies;
 mod next_pod;
+mod stale_variables;
 
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use super::comparison::{Comparison, Workloads};
 use crate::change::count;
 use crate::finding::{Category, Finding, Outcome, Subject};
 use crate::objects::{
-    containers, fields, is_custom_resource, port_number, pvc_names, same_container, security_setting,
+    containers, fields, is_custom_resource, port_number, pvc_names, same_container, security_setting, selects,
 };
 use crate::startup::{PROBES, has_source, memory, memory_usage, probe_request, running_user};
 use crate::state::{Samples, State};
@@ -35,8 +35,12 @@ pub fn describe(comparison: &Comparison<'_>, workloads: &Workloads<'_>, outcome:
             old: comparison.old_pods.get(workload).unwrap_or(&Value::Null),
             new,
         };
-        let mut doubts =
-            Vec::from_iter([versions.doubtful_source(), versions.dropped_pvc(), versions.lost_cluster_dns()]);
+        let mut doubts = Vec::from_iter([
+            versions.doubtful_source(),
+            versions.dropped_pvc(),
+            versions.lost_cluster_dns(),
+            versions.moved_port(),
+        ]);
         for container in containers(new) {
             let Some(old) = same_container(versions.old, container) else { continue };
             doubts.extend([
@@ -136,6 +140,14 @@ impl Versions<'_> {
                 edit.subject == Subject::new(source.kind, &self.workload.namespace, &source.name)
             })
         })?;
+        // A Secret's values are not read, so it may be the same.
+        if edit.subject.kind == "Secret" {
+            return Some(text!(
+                "If {} changes, {} keeps its old variables until its pods are restarted.",
+                edit.subject,
+                self.workload
+            ));
+        }
         Some(text!(
             "{} keeps its old variables from {} until its pods are restarted.",
             self.workload,
@@ -159,6 +171,37 @@ impl Versions<'_> {
         };
         let mount = pvc_mounts(self.old, old).into_iter().find(|mount| !is_kept(mount))?;
         Some(text!("no longer has its data at {} as today", mount.str_field("mountPath")))
+    }
+
+    /// Without its sockets, every port to which a probe or a Service leads counts as open today.
+    fn moved_port(&self) -> Option<Text> {
+        let (precedents, objects) = (&self.comparison.cluster.precedents, &self.comparison.after.objects);
+        if !precedents.unread_sockets.contains(self.workload) {
+            return None;
+        }
+
+        let own = containers(self.new);
+        let mut needed = Vec::from_iter(
+            own.iter().flat_map(|container| PROBES.iter().filter_map(|probe| probe_port(container, probe))),
+        );
+        for service in
+            objects.list_in("services", &self.workload.namespace).filter(|service| selects(service, self.new))
+        {
+            needed.extend(
+                service
+                    .array_at("/spec/ports")
+                    .iter()
+                    .filter_map(|port| port_number(&port["targetPort"], &own)),
+            );
+        }
+
+        let today = Vec::from_iter(needed.iter().map(|port| json!({"port": port})));
+        let open = precedents.predict_sockets(&today, self.workload, self.new, objects)?;
+        let port = needed.into_iter().find(|port| !open.iter().any(|socket| socket["port"] == *port))?;
+        Some(text!(
+            "loses the port {} from its settings, and it could not be read where its pods listen",
+            port
+        ))
     }
 
     fn lost_cluster_dns(&self) -> Option<Text> {

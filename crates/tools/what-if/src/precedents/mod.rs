@@ -72,7 +72,17 @@ impl Precedents {
 
     /// The sockets on which a pod would listen, if those of its workload are known. `objects` has its ConfigMaps.
     pub fn sockets_of(&self, workload: &Subject, pod: &Value, objects: &Objects) -> Option<Vec<Value>> {
-        let sockets = self.sockets.get(workload)?.array_or_empty();
+        self.predict_sockets(self.sockets.get(workload)?.array_or_empty(), workload, pod, objects)
+    }
+
+    /// The same, if today's pod had these sockets.
+    pub fn predict_sockets(
+        &self,
+        sockets: &[Value],
+        workload: &Subject,
+        pod: &Value,
+        objects: &Objects,
+    ) -> Option<Vec<Value>> {
         let today = ports::Settings { pod: self.pods.get(workload)?, objects: &self.objects };
         Some(ports::predict(sockets, &today, &ports::Settings { pod, objects }))
     }

@@ -1,5 +1,7 @@
 //! What a check of a pull request meets: new images, a token without Secrets, GitOps tools, and the owner's choices.
 
+use std::sync::Arc;
+
 use api_machinery::meta;
 use image_store::lookup::Offer;
 use import::copy::{ClusterCopy, Unread};
@@ -8,6 +10,7 @@ use serde_json::{Value, json};
 use why::Quoted;
 
 use super::fixture::*;
+use crate::finding::Subject;
 use crate::gitops::{ARGO_HOOK, Deployer, Sync};
 use crate::images::Lookup;
 use crate::{Change, Choice, Options, PreparedCluster, report};
@@ -239,4 +242,47 @@ fn a_removal_is_the_owners_choice_unless_others_depend_on_it() {
     expect_accepting(&copy, delete("ingress", "shop"), &["Safe"]);
     expect_accepting(&copy, apply(&[ingress(&["shop.exmaple", "old.example"])]), &["Not safe"]);
     expect_accepting(&copy, delete("service", "web"), &["Not safe: Ingress default/shop"]);
+}
+
+#[test]
+fn a_pod_that_is_not_restarted_still_needs_the_service_of_its_old_variable() {
+    let settings = |address| object("v1", "ConfigMap", "settings", json!({"data": {"URL": address}}));
+    let client = with_container(
+        deployment("client", 1, "100m", json!({})),
+        "envFrom",
+        json!([{"configMapRef": {"name": "settings"}}]),
+    );
+    let renamed = with(service("web"), "metadata.name", json!("site"));
+    let previous = [web(1), service("web"), settings("http://web:80"), client.clone()];
+    let copy = cluster(&previous);
+    let renaming = |client| {
+        commit(
+            &copy,
+            Deployer::Flux,
+            &previous,
+            &[web(1), renamed.clone(), settings("http://site:80"), client],
+        )
+    };
+
+    expect_accepting(&copy, renaming(client.clone()), &["Not safe", "would not reach web:80"]);
+    expect_accepting(&copy, renaming(with_image(client.clone(), "app:2")), &["Safe"]);
+    expect_accepting(&copy, renaming(annotated(client, "reloader.stakater.com/auto", "true")), &["Safe"]);
+}
+
+#[test]
+fn a_port_that_moves_in_the_arguments_is_not_safe_without_the_sockets() {
+    let server = |port: &str, workers: &str| {
+        with_container(web(1), "args", json!(["--port", port, "--workers", workers]))
+    };
+    let copy = cluster(&[server("80", "2"), service("web")]);
+
+    for (new, verdict) in [(server("81", "2"), "Cannot tell"), (server("80", "4"), "Safe")] {
+        let mut cluster = PreparedCluster::new(copy.clone(), Options::default()).expect("prepared");
+        Arc::make_mut(&mut cluster.precedents).unread_sockets.insert(Subject::new(
+            "Deployment",
+            "default",
+            "web",
+        ));
+        assert_says(&report::to_text(&forecast(cluster, &apply(&[new]), 1).outline()), &[verdict]);
+    }
 }

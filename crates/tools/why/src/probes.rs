@@ -8,10 +8,10 @@ use crate::advice::advice;
 use crate::explanation::Cause;
 use crate::log_lines::mentions;
 use crate::remedy::Effect;
-use crate::similar;
 use crate::sockets::{self, Port};
 use crate::subject::{ContainerSubject, START_SECONDS};
 use crate::text::Text;
+use crate::{service_ports, similar};
 
 const KINDS: [&str; 3] = ["Startup", "Liveness", "Readiness"];
 /// With so little CPU, a slow response is no surprise.
@@ -180,6 +180,12 @@ impl<'a> Probe<'a> {
             _ if is_declared && !is_alone => None,
             // Probing that one would send traffic to a pod that does not serve it.
             [only] if sockets::has_other_purpose(pod, &port, only) => None,
+            // The pod would become ready, and take the place of one that still serves.
+            [only] if service_ports::leads_to(pod, &port) => Some(closed.cause.fix(advice!(
+                "Make it listen on port {}, or move both its probes and its Service's targetPort to {}.",
+                &port,
+                only
+            ))),
             [only] if is_alone => {
                 let effect = if closed.cause.is_guess { Effect::MayFix } else { Effect::Fixes };
                 let cause = closed.cause.fix(advice!("Probe port {}.", only));

@@ -55,6 +55,20 @@ pub fn sample_pods<'a>(
     Some(pods.filter(PodSubject::is_ready).take(MAX_SAMPLES).collect())
 }
 
+/// Whether a Service sends traffic to this port of the pod.
+pub fn leads_to(pod: &PodSubject<'_>, target: &Port) -> bool {
+    let services =
+        pod.snapshot.services.iter().filter_map(|service| api_client::api::to_json_value(service).ok());
+    services.filter(has_selector).any(|service| {
+        let mut selector = service["spec"]["selector"].as_object().into_iter().flatten();
+        selector.all(|(key, value)| pod.object["metadata"]["labels"][key] == *value)
+            && service
+                .array_at("/spec/ports")
+                .iter()
+                .any(|port| target_of(port, pod).as_ref() == Some(target))
+    })
+}
+
 /// The pod's port to which a port of a Service leads. `None` if the pod has no port of the target's name.
 pub fn target_of(port: &Value, pod: &PodSubject<'_>) -> Option<Port> {
     let Some(name) = port["targetPort"].as_str() else {

@@ -84,6 +84,7 @@ const CONTINUATIONS: [&str; 5] = ["Emitted 'error' event", ">>> ", " HINT:  ", "
 const ECHOES: [&str; 2] = [" STATEMENT:  ", "`RUST_BACKTRACE="];
 /// The fields in which nginx repeats a client's request.
 const CLIENT_FIELDS: [&str; 3] = [", request: \"", ", host: \"", ", referrer: \""];
+const LEVEL_FIELDS: [&str; 3] = [" level=", "\"level\":", "\"severity\":"];
 
 /// What a line is to the message before it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -141,8 +142,11 @@ pub fn level(line: &str) -> Level {
         _ => {}
     }
 
-    let words = line.split(|letter: char| !letter.is_ascii_alphabetic()).filter(|word| word.len() > 1);
-    for word in words.take(4) {
+    // A structured line may have its level anywhere.
+    let field = LEVEL_FIELDS.iter().find_map(|field| start_of(line).split_once(field));
+    let (text, count) = field.map_or((line, 4), |(_, value)| (value, 1));
+    let words = text.split(|letter: char| !letter.is_ascii_alphabetic()).filter(|word| word.len() > 1);
+    for word in words.take(count) {
         match word.to_lowercase().as_str() {
             "info" | "debug" | "trace" | "notice" => return Level::Information,
             "warn" | "warning" => return Level::Warning,

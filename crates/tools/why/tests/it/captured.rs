@@ -148,7 +148,7 @@ async fn each_cause_is_found_in_the_words_of_each_program() {
 
 #[tokio::test]
 async fn the_errors_of_its_clients_do_not_make_a_ready_pod_broken() {
-    let optional = json!([{"name": "TRACING_URL", "value": "http://jaeger:4318"}]);
+    let optional = json!([{"name": "TRACING_URL", "value": "http://jaeger:4318"}, {"name": "DATA_ENGINE", "value": "v1"}]);
     let healthy = Vec::from_iter(captures().into_iter().filter(|capture| capture.cause == "healthy"));
     assert!(healthy.len() >= 10);
 

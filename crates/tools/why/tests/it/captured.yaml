@@ -1293,3 +1293,8 @@
   log: |2
     WARN request failed: java.nio.file.NoSuchFileException: /srv/data/a.png
     WARN request failed: java.nio.file.NoSuchFileException: /srv/data/b.png
+- cause: healthy
+  program: Longhorn 1.12
+  ran: "the deletion of a replica"
+  log: |2
+    [longhorn-instance-manager] time="2027-01-05T09:42:06.671356919Z" level=info msg="Deleting instance" func="instance.(*Server).InstanceDelete" file="instance.go:281" cleanupRequired=true dataEngine=DATA_ENGINE_V1 diskUuid=53eaa878-b564-43da-98f4-930081ae7cd7 name=pvc-25398998-c2ed-4ed7-aed6-cf498dc52467-r-f40498cf type=replica uuid=

@@ -59,6 +59,7 @@ fn check_sbom(cluster: &Cluster) {
         "pkg:cargo/tokio@1.",
         "pkg:deb/debian/libc6-dev@",
         "pkg:deb/debian/libseccomp-dev@",
+        "pkg:npm/prism-code-editor@",
         &digest,
     ] {
         assert!(sbom.contains(text), "the SBOM lacks {text:?}");

@@ -761,3 +761,19 @@ says: |
   Pod default/stick is not running.
     Container c: it waits for a volume: “Failed: Error: hostPath type check failed: /dev/ttyUSB0 does not exist”
     -> If a disk or device belongs at that path on the node, bring it back: a new directory would be empty. Otherwise create the path, or change the hostPath's type. A local cluster's nodes do not see your own files.
+---
+objects:
+- apiVersion: v1
+  kind: Pod
+  metadata: {name: cache, namespace: default, uid: e, labels: {app: cache}}
+  spec: {nodeName: n1, containers: [{name: c, ports: [{containerPort: 6380}], readinessProbe: {tcpSocket: {port: 6379}}}]}
+  status:
+    phase: Running
+    containerStatuses: [{name: c, image: x, imageID: "", ready: false, started: true, restartCount: 0, state: {running: {startedAt: "1969-12-31T00:00:00Z"}}}]
+- {apiVersion: v1, kind: Service, metadata: {name: cache, namespace: default}, spec: {selector: {app: cache}, ports: [{port: 6379}]}}
+- {apiVersion: v1, kind: Event, metadata: {name: e1}, involvedObject: {uid: e, fieldPath: "spec.containers{c}"}, type: Warning, reason: Unhealthy, message: 'Readiness probe failed: dial tcp 10.42.0.9:6379: connect: connection refused', lastTimestamp: "2026-01-01T00:00:00Z"}
+says: |
+  Pod default/cache is running but not ready.
+    Container c: it is running, but its readiness probe (port 6379) fails: “dial tcp 10.42.0.9:6379: connect: connection refused”
+      probably nothing listens on port 6379: the pod declares containerPort 6380
+      -> Make it listen on port 6379, or move both its probes and its Service's targetPort to 6380.

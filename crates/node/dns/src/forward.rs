@@ -1,5 +1,5 @@
-//! Forwards queries for external names to the upstream name servers, in order. Each uses a fresh port and ID, against
-//! spoofed responses. The caller limits concurrency.
+//! Forwards queries for external names to the upstream name servers, in order. Each gets a random ID, against forged
+//! responses. The caller limits concurrency.
 //!
 //! A server is down once it has answered neither a query nor a probe: a single slow name does not count against it.
 //! It then goes last, until it responds to the copy of a later query.
@@ -18,32 +18,31 @@ use host::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf, SYSTEMD_UPST
 use offload::Mutex;
 use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::TcpStream;
 use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_util::task::TaskTracker;
 
 use crate::answer::{Transport, fit_datagram, queried_name};
 use crate::cache::Cache;
 use crate::stub_domains::StubDomains;
+use crate::upstream_sockets::UpstreamSockets;
 use crate::{host_view, metrics, wire};
 
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// A datagram is sent again after this time, since it or its response may be lost.
-const RESEND_INTERVAL: Duration = Duration::from_millis(700);
+/// resolv.conf is read at most this often, since reading it costs several times as much as forwarding a query.
+const REREAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A server that takes longer than this for a query also gets a probe.
 const PROBE_DELAY: Duration = Duration::from_millis(500);
 /// The most servers that are remembered as down.
 const MAX_DOWN: usize = 1024;
-/// The largest datagram: a client may offer that size, and a smaller buffer would cut the response unnoticed.
-const MAX_RESPONSE_BYTES: usize = 65_535;
 
 /// The upstream name servers, in order.
 #[derive(Clone, Debug)]
 pub enum Upstreams {
     /// A fixed list.
     Fixed(Vec<SocketAddr>),
-    /// Those of a resolv.conf, read for each forwarded query, since the host may move to another network.
+    /// Those of a resolv.conf, which is read again and again, since the host may move to another network.
     File {
         /// The file.
         path: PathBuf,
@@ -109,12 +108,27 @@ struct Upstream {
     transport: Transport,
 }
 
+/// The servers that [`Upstreams`] had when it was last read.
+struct KnownServers {
+    servers: Vec<SocketAddr>,
+    /// `None` while a query is reading them.
+    next_read: Option<Instant>,
+}
+
+impl KnownServers {
+    fn read(upstreams: &Upstreams) -> KnownServers {
+        KnownServers {
+            servers: upstreams.current_servers(),
+            next_read: Some(Instant::now() + REREAD_INTERVAL),
+        }
+    }
+}
+
 /// Chooses the servers for a query, and tracks which are down.
 pub struct Forwarder {
     upstreams: Upstreams,
-    /// The servers that `upstreams` had last, for the queries that come while it is being read.
-    last_servers: Mutex<Vec<SocketAddr>>,
-    is_reading_servers: AtomicBool,
+    known_servers: Mutex<KnownServers>,
+    sockets: UpstreamSockets,
     stub_domains: Mutex<Arc<StubDomains>>,
     /// Replaced when the servers change, so that late responses of the former ones are lost with it.
     cache: Mutex<Arc<Cache>>,
@@ -127,8 +141,8 @@ impl Forwarder {
     /// A forwarder without stub domains.
     pub fn new(upstreams: Upstreams, entropy: Entropy) -> Self {
         Self {
-            last_servers: Mutex::new(upstreams.current_servers()),
-            is_reading_servers: AtomicBool::new(false),
+            known_servers: Mutex::new(KnownServers::read(&upstreams)),
+            sockets: UpstreamSockets::default(),
             cache: Mutex::default(),
             upstreams,
             stub_domains: Mutex::default(),
@@ -149,16 +163,19 @@ impl Forwarder {
 
     /// One query at a time reads resolv.conf, so that a stalled disk holds up only that one.
     fn default_servers(&self) -> Vec<SocketAddr> {
-        if self.is_reading_servers.swap(true, Ordering::Acquire) {
-            return self.last_servers.lock().clone();
+        let mut known = self.known_servers.lock();
+        let previous = known.servers.clone();
+        if known.next_read.take_if(|due| *due <= Instant::now()).is_none() {
+            return previous;
         }
+        drop(known);
 
-        let servers = self.upstreams.current_servers();
-        let previous = std::mem::replace(&mut *self.last_servers.lock(), servers.clone());
+        let current = KnownServers::read(&self.upstreams);
+        let servers = current.servers.clone();
+        *self.known_servers.lock() = current;
         if previous != servers {
             *self.cache.lock() = Arc::default();
         }
-        self.is_reading_servers.store(false, Ordering::Release);
         servers
     }
 
@@ -266,7 +283,7 @@ impl Forwarder {
         let Upstream { server, transport } = upstream;
         let attempt = async {
             match transport {
-                Transport::Udp => exchange_udp(server, query).await,
+                Transport::Udp => self.sockets.exchange(server, query).await,
                 Transport::Tcp => exchange_tcp(server, query).await,
             }
         };
@@ -356,34 +373,11 @@ impl Forwarder {
     }
 }
 
-async fn exchange_udp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
-    let any: SocketAddr = match upstream {
-        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
-        SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
-    };
-    let socket = UdpSocket::bind(any).await?;
-    socket.connect(upstream).await?;
-
-    let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
-    loop {
-        socket.send(query).await?;
-        let resend_at = Instant::now() + RESEND_INTERVAL;
-        while let Ok(received) = timeout_at(resend_at, socket.recv_buf(&mut response)).await {
-            received?;
-            // Other datagrams are ignored; the real response may still arrive.
-            if wire::has_id_of(&response, query) && wire::is_response(&response) {
-                return Ok(response);
-            }
-            response.clear();
-        }
-    }
-}
-
 async fn exchange_tcp(upstream: SocketAddr, query: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(upstream).await?;
     write_frame(&mut stream, query).await?;
     let response = read_frame(&mut stream).await?;
-    if !wire::has_id_of(&response, query) {
+    if !wire::is_response_to(&response, query) {
         return Err(std::io::Error::new(
             std::io::ErrorKind::InvalidData,
             "the response does not match the query",
@@ -439,16 +433,22 @@ mod tests {
         assert_eq!(upstreams.current_servers(), Upstreams::of_this_machine(own).current_servers());
     }
 
-    #[test]
-    fn resolv_conf_is_read_for_each_query() {
+    #[tokio::test(start_paused = true)]
+    async fn resolv_conf_is_read_once_a_second() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let upstreams =
-            Upstreams::File { path: file.path().to_owned(), except: vec![Ipv4Addr::LOCALHOST.into()] };
-        for address in ["192.0.2.1", "192.0.2.2"] {
-            std::fs::write(file.path(), format!("nameserver {address}\n")).unwrap();
-            assert_eq!(upstreams.current_servers(), [SocketAddr::new(address.parse().unwrap(), 53)]);
-        }
+        let server = |last: u8| [SocketAddr::from(([192, 0, 2, last], 53))];
+        std::fs::write(file.path(), "nameserver 192.0.2.1\n").unwrap();
+        let upstreams = Upstreams::File { path: file.path().to_owned(), except: Vec::new() };
+        let forwarder = Forwarder::new(upstreams, Entropy::seeded(1));
+
+        std::fs::write(file.path(), "nameserver 192.0.2.2\n").unwrap();
+        assert_eq!(forwarder.default_servers(), server(1));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(forwarder.default_servers(), server(2));
+
         drop(file);
-        assert_eq!(upstreams.current_servers(), []);
+        assert_eq!(forwarder.default_servers(), server(2));
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert_eq!(forwarder.default_servers(), []);
     }
 }

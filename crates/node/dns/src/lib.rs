@@ -29,6 +29,7 @@ mod saved;
 pub mod server;
 pub mod stub_domains;
 mod updates;
+mod upstream_sockets;
 mod wire;
 pub mod zone;
 mod zone_objects;

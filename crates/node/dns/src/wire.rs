@@ -11,6 +11,7 @@ const ADDITIONAL_COUNT: usize = 10;
 /// Flags in the third byte of the header.
 const RESPONSE: u8 = 0x80;
 const TRUNCATED: u8 = 0x02;
+const FORMAT_ERROR: u8 = 1;
 /// SERVFAIL, NOTIMP and REFUSED.
 const SERVER_ERRORS: [u8; 3] = [2, 4, 5];
 
@@ -48,14 +49,19 @@ pub fn truncate(response: &[u8], limit: usize, option: &[u8]) -> Option<Vec<u8>>
     Some(cut)
 }
 
-/// Whether a message has a whole header, with the ID of `query`.
-pub fn has_id_of(message: &[u8], query: &[u8]) -> bool {
-    message.len() >= HEADER_BYTES && message[..2] == query[..2]
-}
+/// Whether a message is a response with the ID and the question of `query`.
+pub fn is_response_to(message: &[u8], query: &[u8]) -> bool {
+    if message.len() < HEADER_BYTES || message[..2] != query[..2] || message[2] & RESPONSE == 0 {
+        return false;
+    }
 
-/// Whether the QR flag is set.
-pub fn is_response(message: &[u8]) -> bool {
-    message.get(2).is_some_and(|flags| flags & RESPONSE != 0)
+    // Some servers omit the question when they reject a query or truncate the response. That says nothing about a name.
+    if message[QUESTION_COUNT..ADDITIONAL_COUNT] == [0; 6] {
+        return response_code(message) == Some(FORMAT_ERROR)
+            || is_server_error(message)
+            || is_truncated(message);
+    }
+    has_question_of(message, query)
 }
 
 /// Whether the TC flag is set.

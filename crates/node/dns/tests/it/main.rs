@@ -2,6 +2,7 @@
 //! names within and outside.
 
 mod custom;
+mod forgery;
 mod names;
 mod upstreams;
 

@@ -29,7 +29,7 @@ async fn scripted(
 }
 
 /// A response with the addresses 198.51.100.1 and up.
-fn response(query: &[u8], code: RCODE, records: u8) -> Vec<u8> {
+pub fn response(query: &[u8], code: RCODE, records: u8) -> Vec<u8> {
     let packet = Packet::parse(query).unwrap();
     let mut reply = Packet::new_reply(packet.id());
     reply.questions.clone_from(&packet.questions);
@@ -41,7 +41,7 @@ fn response(query: &[u8], code: RCODE, records: u8) -> Vec<u8> {
     reply.build_bytes_vec_compressed().unwrap()
 }
 
-fn forwarder(servers: &[SocketAddr]) -> Arc<Forwarder> {
+pub fn forwarder(servers: &[SocketAddr]) -> Arc<Forwarder> {
     Arc::new(Forwarder::new(Upstreams::Fixed(servers.to_vec()), Entropy::seeded(1)))
 }
 

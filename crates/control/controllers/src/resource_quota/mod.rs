@@ -4,12 +4,14 @@
 //! Reads ResourceQuotas, pods, Services, PVCs, ResourceClaims and the metadata of all other kinds. Status writes are
 //! conditional. The API server charges a new object to the same status in the same transaction, so a concurrent charge
 //! fails the write and an earlier one is included in the count. Triggered by new quotas, and by objects that are
-//! created, deleted, finish or shrink.
+//! created, deleted, finish or shrink. Such a change recounts only the resources that its kind counts toward.
 
 mod plan;
 #[cfg(test)]
 mod tests;
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::api::Object;
@@ -23,11 +25,13 @@ use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, ResourceQuota, Service};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim};
 use kube::api::{ListParams, PostParams};
+use parking_lot::Mutex;
 use pod_rules::amounts::{self, Amounts};
 use pod_rules::partial::PartialPod;
 use pod_rules::quota::{self, Evaluator, ExtendedResources, Quota};
 use serde::Serialize;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use crate::resources::{Resources, WatchedKind};
 use crate::tuning::Tuning;
@@ -46,6 +50,19 @@ const CREATION_DEBOUNCE: Duration = Duration::from_secs(1);
 const COST_PER_POD: usize = 5;
 /// The retry delay after a conflict with a concurrent charge.
 const CONFLICT_RETRY: Duration = Duration::from_millis(200);
+/// A revision that every cache has reached.
+const ANY_REVISION: u64 = 0;
+
+/// What a quota's next reconcile counts.
+#[derive(Default)]
+struct Recount {
+    /// The resources whose objects have changed.
+    changed: BTreeSet<String>,
+    /// When all resources are due; `None` if they are now, as after a reconcile that failed.
+    all_due: Option<Instant>,
+}
+
+type Recounts = Arc<Mutex<BTreeMap<ObjectKey, Recount>>>;
 
 #[derive(Clone)]
 struct Controller {
@@ -58,12 +75,19 @@ struct Controller {
     resources: Resources,
     resync: Duration,
     queue: WorkQueue<ObjectKey>,
+    recounts: Recounts,
 }
 
 /// Starts the controller.
 pub fn start(context: &Context, informers: &Informers, resources: &Resources, tuning: &Tuning) {
     let queue = WorkQueue::with_max_backoff(tuning.quota_resync);
-    register_handlers(&queue, informers, resources);
+    let recounts = Recounts::default();
+    let quotas = informers.resource_quotas.clone();
+    register_handlers(
+        QuotaWaker { queue: queue.clone(), quotas, recounts: recounts.clone() },
+        informers,
+        resources,
+    );
 
     let controller = Controller {
         context: context.clone(),
@@ -75,6 +99,7 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
         resources: resources.clone(),
         resync: tuning.quota_resync,
         queue: queue.clone(),
+        recounts,
     };
 
     let caches: [&dyn Cache; 5] = [
@@ -88,38 +113,42 @@ pub fn start(context: &Context, informers: &Informers, resources: &Resources, tu
     wiring::run(context, workers, &caches, controller, wiring::call!(reconcile));
 }
 
-fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resources: &Resources) {
-    let keys = queue.clone();
+fn register_handlers(waker: QuotaWaker, informers: &Informers, resources: &Resources) {
+    let on_quota = waker.clone();
     informers.resource_quotas.on_change(move |change| {
         let spec_changed = change.old.map(|old| &old.spec) != change.new.map(|new| &new.spec);
-        if change.new.is_some_and(|quota| spec_changed || plan::is_new(quota)) {
-            keys.add(ObjectKey::of(&**change.latest()));
+        if let Some(quota) = change.new
+            && (spec_changed || plan::is_new(quota))
+        {
+            on_quota.queue_recount(quota, plan::limited_resources(quota).cloned().collect(), Duration::ZERO);
         }
     });
 
-    let waker = QuotaWaker { queue: queue.clone(), quotas: informers.resource_quotas.clone() };
     let on_pod = waker.clone();
     informers.pods.on_change(move |change| {
         if plan::may_change_usage(change.old.map(|old| &**old), change.new.map(|new| &**new)) {
-            on_pod.wake(change.latest().metadata.namespace.as_deref(), debounce_for(&change), |_| true);
+            on_pod.wake(
+                change.latest().metadata.namespace.as_deref(),
+                debounce_for(&change),
+                &Evaluator::Pod,
+            );
         }
     });
-    waker.clone().wake_on_change(&informers.services);
-    waker.clone().wake_on_change(&informers.persistent_volume_claims);
+    waker.clone().wake_on_change(&informers.services, Evaluator::Service);
+    waker.clone().wake_on_change(&informers.persistent_volume_claims, Evaluator::Claim);
 
     let on_claim = waker.clone();
     informers.resource_claims.on_change(move |change| {
         if change.old.is_none() || change.new.is_none() {
             let namespace = change.latest().metadata.namespace.as_deref();
-            on_claim
-                .wake(namespace, debounce_for(&change), |name| Evaluator::ResourceClaim.counts_toward(name));
+            on_claim.wake(namespace, debounce_for(&change), &Evaluator::ResourceClaim);
         }
     });
 
     let on_class = waker.clone();
     informers.device_classes.on_change(move |_| {
         for quota in on_class.quotas.list() {
-            on_class.wake_if_limiting(&quota, DEBOUNCE, &|name| Evaluator::ResourceClaim.counts_toward(name));
+            on_class.wake_if_limiting(&quota, DEBOUNCE, &Evaluator::ResourceClaim);
         }
     });
 
@@ -127,14 +156,14 @@ fn register_handlers(queue: &WorkQueue<ObjectKey>, informers: &Informers, resour
         let Some(kind @ Evaluator::Other(..)) = evaluator_for(watched) else { return };
         // A quota may be older than the CRD that it limits, and admits no object until it has been counted.
         for quota in waker.quotas.list() {
-            waker.wake_if_limiting(&quota, DEBOUNCE, &|name| kind.counts_toward(name));
+            waker.wake_if_limiting(&quota, DEBOUNCE, &kind);
         }
 
         let waker = waker.clone();
         watched.objects.on_change(Box::new(move |change| {
             if change.old.is_none() || change.new.is_none() {
                 let namespace = change.latest().metadata().namespace.as_deref();
-                waker.wake(namespace, debounce_for(&change), |name| kind.counts_toward(name));
+                waker.wake(namespace, debounce_for(&change), &kind);
             }
         }));
     });
@@ -153,29 +182,37 @@ fn debounce_for<K: ?Sized>(change: &Change<'_, K>) -> Duration {
 struct QuotaWaker {
     queue: WorkQueue<ObjectKey>,
     quotas: Informer<ResourceQuota>,
+    recounts: Recounts,
 }
 
 impl QuotaWaker {
     /// Queues the quotas of a namespace in which an object was created, changed or deleted.
-    fn wake_on_change<K: Object>(self, objects: &Informer<K>) {
+    fn wake_on_change<K: Object>(self, objects: &Informer<K>, kind: Evaluator) {
         objects.on_change(move |change| {
-            self.wake(change.latest().meta().namespace.as_deref(), debounce_for(&change), |_| true);
+            self.wake(change.latest().meta().namespace.as_deref(), debounce_for(&change), &kind);
         });
     }
 
-    /// Queues the quotas of a namespace that limit a matching resource name.
-    fn wake(&self, namespace: Option<&str>, delay: Duration, matches: impl Fn(&str) -> bool) {
+    /// Queues the quotas of a namespace that limit a kind.
+    fn wake(&self, namespace: Option<&str>, delay: Duration, kind: &Evaluator) {
         let Some(namespace) = namespace else { return };
         for quota in self.quotas.in_namespace(namespace) {
-            self.wake_if_limiting(&quota, delay, &matches);
+            self.wake_if_limiting(&quota, delay, kind);
         }
     }
 
-    fn wake_if_limiting(&self, quota: &ResourceQuota, delay: Duration, matches: &dyn Fn(&str) -> bool) {
-        let hard = quota.spec.as_ref().and_then(|spec| spec.hard.as_ref());
-        if hard.is_some_and(|hard| hard.keys().any(|name| matches(name))) {
-            self.queue.add_after(ObjectKey::of(quota), delay);
+    fn wake_if_limiting(&self, quota: &ResourceQuota, delay: Duration, kind: &Evaluator) {
+        let names: Vec<String> =
+            plan::limited_resources(quota).filter(|name| kind.counts_toward(name)).cloned().collect();
+        if !names.is_empty() {
+            self.queue_recount(quota, names, delay);
         }
+    }
+
+    fn queue_recount(&self, quota: &ResourceQuota, names: Vec<String>, delay: Duration) {
+        let key = ObjectKey::of(quota);
+        self.recounts.lock().entry(key.clone()).or_default().changed.extend(names);
+        self.queue.add_after(key, delay);
     }
 }
 
@@ -206,6 +243,7 @@ impl Controller {
     async fn reconcile(&self, key: &ObjectKey) -> kube::Result<Next> {
         let api: Api<ResourceQuota> = Api::namespaced(self.context.client.clone(), &key.namespace);
         batching::pace(&self.queue, key, COST_PER_POD * self.pods.count_in(&key.namespace));
+        let recount = self.recounts.lock().remove(key).unwrap_or_default();
 
         // Read live: the count must include everything that was charged up to this revision.
         let Some(quota) = live::get(&api, &key.name).await? else { return Ok(Next::Done) };
@@ -213,8 +251,15 @@ impl Controller {
             quota.metadata.resource_version.as_deref().and_then(|text| text.parse().ok()).unwrap_or(0);
 
         let parsed = Quota::of(&object_to_json(&quota)?);
-        let now = self.context.clock.now();
-        let usage = self.count_usage(&key.namespace, &parsed, revision, now).await?;
+        let mut to_count = parsed.clone();
+        let all_due = match recount.all_due {
+            Some(due) if due > Instant::now() && !plan::is_new(&quota) => {
+                to_count.wanted.retain(|name, _| recount.changed.contains(name));
+                due
+            }
+            _ => Instant::now() + self.resync,
+        };
+        let usage = self.confirmed_usage(&key.namespace, to_count, revision).await?;
 
         if let Some(status) = plan::updated_status(&parsed, usage.amounts) {
             let changed = ResourceQuota { status: Some(status), ..quota };
@@ -226,13 +271,41 @@ impl Controller {
             }
         }
 
-        match usage.failure {
-            Some(error) => Err(error),
-            None => Ok(Next::After(usage.drops_after.map_or(self.resync, |delay| delay.min(self.resync)))),
+        if let Some(error) = usage.failure {
+            return Err(error);
         }
+
+        let now = Instant::now();
+        let all_due = usage.drops_after.map_or(all_due, |delay| all_due.min(now + delay));
+        self.recounts.lock().entry(key.clone()).or_default().all_due = Some(all_due);
+        Ok(Next::After(all_due.saturating_duration_since(now)))
     }
 
-    /// The namespace's usage.
+    /// The namespace's usage. What differs from the quota's status includes all charges up to `revision`.
+    ///
+    /// A charge for one kind moves the quota's revision past the caches of all others, which then cannot show that they are
+    /// current. They need not if they agree with the status: nothing is written, and the change that one lacks queues the quota again.
+    async fn confirmed_usage(&self, namespace: &str, mut quota: Quota, revision: u64) -> kube::Result<Usage> {
+        let now = self.context.clock.now();
+        let are_pods_current = self.pods.revision() >= revision;
+        let mut usage = self.count_usage(namespace, &quota, ANY_REVISION, now).await?;
+
+        // Pods are too many to count twice.
+        let is_current = |name: &str| {
+            are_pods_current
+                && Evaluator::Pod.counts_toward(name)
+                && !Evaluator::ResourceClaim.counts_toward(name)
+        };
+        quota.wanted.retain(|name, _| usage.amounts.get(name) != quota.used.get(name) && !is_current(name));
+        usage.amounts.retain(|name, _| !quota.wanted.contains_key(name));
+
+        let confirmed = self.count_usage(namespace, &quota, revision, now).await?;
+        usage.amounts.extend(confirmed.amounts);
+        usage.failure = confirmed.failure;
+        Ok(usage)
+    }
+
+    /// The namespace's usage, at least as fresh as `revision`.
     async fn count_usage(
         &self,
         namespace: &str,

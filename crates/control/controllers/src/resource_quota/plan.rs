@@ -18,6 +18,11 @@ pub fn is_new(quota: &ResourceQuota) -> bool {
         || (wanted.is_some() && status.is_none_or(|status| status.used.is_none()))
 }
 
+/// The names in `spec.hard`.
+pub fn limited_resources(quota: &ResourceQuota) -> impl Iterator<Item = &String> {
+    quota.spec.iter().flat_map(|spec| &spec.hard).flat_map(BTreeMap::keys)
+}
+
 /// An empty map is stored as none.
 fn non_empty(map: &Option<BTreeMap<String, Quantity>>) -> Option<&BTreeMap<String, Quantity>> {
     map.as_ref().filter(|map| !map.is_empty())

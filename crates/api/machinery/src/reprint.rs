@@ -1,11 +1,11 @@
 //! Writes parts of stored JSON exactly as they would be printed after decoding them, which they nearly always are already.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
-
-use serde_json::Value;
+use std::ops::Range;
 
 use crate::encode::parse_nested;
-use crate::scan::{self, string_end};
+use crate::scan::{self, Cursor};
 
 /// Deeper values are decoded.
 const MAX_DEPTH: usize = 64;
@@ -14,60 +14,96 @@ const MAX_DIGITS: usize = 18;
 
 /// Appends a JSON value as `Value::to_string` gives it. `None` if it is not JSON.
 pub fn write(json: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    if printed_end(json, 0, 0) == Some(json.len()) && has_short_escapes(json) {
-        out.extend_from_slice(json);
-        return Some(());
+    let mut cursor = Cursor::new(json);
+    match read(&mut cursor) {
+        Some(printed) if cursor.position() == json.len() => out.extend_from_slice(&printed),
+        _ => write_decoded(json, out)?,
     }
-
-    let value: Value = parse_nested(json).ok()?;
-    serde_json::to_writer(out, &value).ok()
+    Some(())
 }
 
-/// Whether the text is UTF-8, and has only the escapes that no printer writes differently.
-fn has_short_escapes(json: &[u8]) -> bool {
-    let Ok(mut rest) = std::str::from_utf8(json) else { return false };
-    while let Some((_, escaped)) = rest.split_once('\\') {
-        let Some(behind) = escaped.strip_prefix(['"', '\\', 'n', 'r', 't', 'b', 'f']) else { return false };
-        rest = behind;
+/// Advances past a value, and returns it as `Value::to_string` gives it.
+pub(crate) fn read<'a>(cursor: &mut Cursor<'a>) -> Option<Cow<'a, [u8]>> {
+    let mut unsorted = Vec::new();
+    let Some(json) = cursor.skip_measured(|rest| printed_end(rest, 0, 0, &mut unsorted)) else {
+        let mut printed = Vec::new();
+        write_decoded(cursor.skip()?, &mut printed)?;
+        return Some(printed.into());
+    };
+    std::str::from_utf8(json).ok()?;
+    if unsorted.is_empty() {
+        return Some(json.into());
     }
-    true
+
+    // `managedFields` order ports by number, so 80 comes before 443. That should not cost decoding all of them.
+    let mut printed = Vec::with_capacity(json.len());
+    let mut copied = 0;
+    for object in unsorted {
+        printed.extend_from_slice(&json[copied..object.start]);
+        copied = object.end;
+        write_decoded(&json[object], &mut printed)?;
+    }
+    printed.extend_from_slice(&json[copied..]);
+    Some(printed.into())
 }
 
-/// The end of the value at `at`, if it has no spaces, no fractions, and keys in ascending order.
-fn printed_end(json: &[u8], mut at: usize, depth: usize) -> Option<usize> {
-    let close = match *json.get(at)? {
-        b'"' => return string_end(json, at),
+fn write_decoded(json: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    serde_json::to_writer(out, &parse_nested(json).ok()?).ok()
+}
+
+/// The end of a string that has only the escapes that no printer writes differently.
+#[inline]
+fn printed_string_end(json: &[u8], at: usize) -> Option<usize> {
+    scan::string_end_with_escapes(json, at, |escaped| {
+        matches!(escaped, b'"' | b'\\' | b'n' | b'r' | b't' | b'b' | b'f')
+    })
+}
+
+/// The end of the value at `start`, if it has no spaces, fractions or unusual escapes. `unsorted` gets the outermost objects
+/// whose keys are not in ascending order.
+fn printed_end(json: &[u8], start: usize, depth: usize, unsorted: &mut Vec<Range<usize>>) -> Option<usize> {
+    let close = match *json.get(start)? {
+        b'"' => return printed_string_end(json, start),
         b'{' if depth < MAX_DEPTH => b'}',
         b'[' if depth < MAX_DEPTH => b']',
-        _ => return scan::value_end(json, at).filter(|end| is_plain_scalar(&json[at..*end])),
+        _ => return scan::value_end(json, start).filter(|end| is_plain_scalar(&json[start..*end])),
     };
-    if *json.get(at + 1)? == close {
-        return Some(at + 2);
+    if *json.get(start + 1)? == close {
+        return Some(start + 2);
     }
 
+    let unsorted_before = unsorted.len();
+    let mut is_sorted = true;
     let mut previous = None;
+    let mut at = start;
     loop {
         at += 1;
         if close == b'}' {
-            let end = string_end(json, at)?;
+            let end = printed_string_end(json, at)?;
             if json[at] != b'"' || json.get(end) != Some(&b':') {
                 return None;
             }
 
             let key = &json[at..end];
-            if previous.is_some_and(|previous| !is_ascending(previous, key)) {
-                return None;
-            }
+            is_sorted &= previous.is_none_or(|previous| is_ascending(previous, key));
             previous = Some(key);
             at = end + 1;
         }
 
-        at = printed_end(json, at, depth + 1)?;
+        at = printed_end(json, at, depth + 1, unsorted)?;
         match *json.get(at)? {
             b',' => {}
-            other => return (other == close).then_some(at + 1),
+            other if other == close => break,
+            _ => return None,
         }
     }
+
+    let end = at + 1;
+    if !is_sorted {
+        unsorted.truncate(unsorted_before);
+        unsorted.push(start..end);
+    }
+    Some(end)
 }
 
 fn is_plain_scalar(text: &[u8]) -> bool {
@@ -86,7 +122,15 @@ pub fn is_ascending(first: &[u8], second: &[u8]) -> bool {
     let theirs = b.get(common);
 
     // An escape does not sort like the character that it stands for.
-    if a[..common].contains(&b'\\') || ours == Some(&b'\\') || theirs == Some(&b'\\') {
+    let is_within_escape = matches!(
+        a[..common],
+        [.., b'\\']
+            | [.., b'\\', b'u']
+            | [.., b'\\', b'u', _]
+            | [.., b'\\', b'u', _, _]
+            | [.., b'\\', b'u', _, _, _]
+    );
+    if is_within_escape || ours == Some(&b'\\') || theirs == Some(&b'\\') {
         return scan::decode_string(first)
             .zip(scan::decode_string(second))
             .is_some_and(|(first, second)| first < second);
@@ -96,6 +140,8 @@ pub fn is_ascending(first: &[u8], second: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -109,6 +155,10 @@ mod tests {
             (r#"{"\"":1,"A":2,"\\":3}"#, true),
             (r#"{"A":1,"\"":2}"#, false),
             (r#"{"k:{\"port\":80}":{},"k:{\"port\":443}":{}}"#, false),
+            (r#"[{"b":1,"a":2},{"c":{"e":1,"d":2},"f":3},{"h":{"j":1,"i":2},"g":3},4]"#, false),
+            (r#"{"\"":1,"\n":2}"#, false),
+            (" 1", false),
+            ("{} ", true),
             (r#"{"a":1,"a":2}"#, false),
             (r#"{"a!":1,"a":2}"#, false),
             (r#"{"a": 1}"#, false),
@@ -126,14 +176,38 @@ mod tests {
                 serde_json::from_str::<Value>(json).expect(json).to_string().as_bytes(),
                 "{json}"
             );
-            assert_eq!(
-                printed_end(bytes, 0, 0) == Some(bytes.len()) && has_short_escapes(bytes),
-                is_copied,
-                "{json}"
-            );
+            assert_eq!(matches!(read(&mut Cursor::new(bytes)), Some(Cow::Borrowed(_))), is_copied, "{json}");
         }
         for json in ["", "{", "[1,]", r#"{"a"}"#, r#"{"a":1,}"#, "{1:1}", "tru", "01", "[1}"] {
             assert_eq!(write(json.as_bytes(), &mut Vec::new()), None, "{json}");
+        }
+    }
+
+    #[test]
+    fn keys_sort_by_their_values_wherever_their_escapes_differ() {
+        let ascending = [
+            r#""\n""#,
+            r#""\"a""#,
+            r#""\"b""#,
+            r#""A""#,
+            r#""\\""#,
+            r#""\u00ea""#,
+            r#""\u00eB""#,
+            r#""\u00F0""#,
+            r#""\u0a00""#,
+            r#""\u0B00""#,
+            r#""\ua000""#,
+            r#""\uB000""#,
+        ];
+
+        for (position, first) in ascending.iter().enumerate() {
+            for (other, second) in ascending.iter().enumerate() {
+                assert_eq!(
+                    is_ascending(first.as_bytes(), second.as_bytes()),
+                    position < other,
+                    "{first} {second}"
+                );
+            }
         }
     }
 }

@@ -27,9 +27,19 @@ pub fn value_end(json: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// The end of the string whose opening quote is at `at`. It compares eight bytes at a time.
+/// The end of the string whose opening quote is at `at`.
 #[inline]
-pub(crate) fn string_end(json: &[u8], mut at: usize) -> Option<usize> {
+pub(crate) fn string_end(json: &[u8], at: usize) -> Option<usize> {
+    string_end_with_escapes(json, at, |_| true)
+}
+
+/// The same, or `None` if the byte after a backslash is not allowed. It compares eight bytes at a time.
+#[inline]
+pub(crate) fn string_end_with_escapes(
+    json: &[u8],
+    mut at: usize,
+    allows: impl Fn(u8) -> bool,
+) -> Option<usize> {
     const ONES: u64 = u64::MAX / 255;
     // The lowest bit that is set is in the first byte that equals `byte`.
     let matches = |word: u64, byte: u8| {
@@ -51,7 +61,8 @@ pub(crate) fn string_end(json: &[u8], mut at: usize) -> Option<usize> {
 
         match *json.get(at)? {
             b'"' => return Some(at + 1),
-            b'\\' => at += 2,
+            b'\\' if allows(*json.get(at + 1)?) => at += 2,
+            b'\\' => return None,
             _ => at += 1,
         }
     }
@@ -75,11 +86,24 @@ impl<'a> Cursor<'a> {
         self.at
     }
 
+    /// The first byte of the value.
+    pub(crate) fn peek(&self) -> Option<u8> {
+        self.json.get(self.at).copied()
+    }
+
     /// Advances past the value and returns its text.
     pub fn skip(&mut self) -> Option<&'a [u8]> {
         let start = self.at;
         self.at = value_end(self.json, start)?;
         Some(&self.json[start..self.at])
+    }
+
+    /// The same, with the length that `measure` finds in the rest of the document. It stays in place if that fails.
+    pub(crate) fn skip_measured(&mut self, measure: impl FnOnce(&[u8]) -> Option<usize>) -> Option<&'a [u8]> {
+        let rest = self.json.get(self.at..)?;
+        let text = rest.get(..measure(rest)?)?;
+        self.at += text.len();
+        Some(text)
     }
 
     /// Advances past an object. `visit` gets each key as it is written, quotes included, and must consume its value.

@@ -3,6 +3,7 @@
 //! The catalog defines each kind's columns. Cells use a subset of JSONPath: fields, indices, `[*]` and equality
 //! filters. An unsupported path matches nothing.
 
+mod selection;
 mod stored;
 
 use std::borrow::Cow;
@@ -10,7 +11,7 @@ use std::borrow::Cow;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-pub use self::stored::RowWriter;
+pub use self::stored::{RowBuffer, RowWriter};
 use crate::meta;
 use crate::value_ext::ValueExt;
 
@@ -127,6 +128,7 @@ fn format_cell(found: &[&Value], kind: &str, now: Timestamp) -> Value {
     let Some(first) = found.first() else { return Value::Null };
 
     match (kind, first) {
+        ("string", Value::String(_)) if found.len() == 1 => (*first).clone(),
         ("string", _) => {
             let texts: Vec<String> = found.iter().map(|value| unquoted_text(value)).collect();
             texts.join(",").into()
@@ -210,10 +212,14 @@ pub fn human_duration(seconds: i64) -> String {
 /// All values that a simple JSON path leads to.
 pub fn evaluate_json_path<'a>(object: &'a Value, path: &str) -> Vec<&'a Value> {
     let mut found = vec![object];
+    let mut next = Vec::new();
     let mut rest = steps_of(path);
     while !rest.is_empty() {
         let Some((step, after)) = Step::parse(rest) else { return Vec::new() };
-        found = found.into_iter().flat_map(|value| step.follow(value)).collect();
+        for value in found.drain(..) {
+            step.follow(value, &mut next);
+        }
+        std::mem::swap(&mut found, &mut next);
         rest = after;
     }
     found
@@ -266,7 +272,8 @@ impl<'a> Step<'a> {
             "" if after.starts_with('[') => Step::parse(after),
             "" => None,
             "*" => Some((Step::All, after)),
-            _ => Some((Step::Field(name.replace('\\', "").into()), after)),
+            _ if name.contains('\\') => Some((Step::Field(name.replace('\\', "").into()), after)),
+            _ => Some((Step::Field(name.into()), after)),
         }
     }
 
@@ -277,14 +284,15 @@ impl<'a> Step<'a> {
         Some(Step::Where { path: path.trim(), wanted, negated })
     }
 
-    fn follow<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
+    /// Appends the values that the step leads to from `value`.
+    fn follow<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
         match self {
-            Step::Field(name) => value.get(&**name).filter(|value| !value.is_null()).into_iter().collect(),
-            Step::Index(index) => item_at(value.array_or_empty(), *index).into_iter().collect(),
+            Step::Field(name) => found.extend(value.get(&**name).filter(|value| !value.is_null())),
+            Step::Index(index) => found.extend(item_at(value.array_or_empty(), *index)),
             Step::All => match value {
-                Value::Array(items) => items.iter().collect(),
-                Value::Object(fields) => fields.values().collect(),
-                _ => Vec::new(),
+                Value::Array(items) => found.extend(items),
+                Value::Object(fields) => found.extend(fields.values()),
+                _ => {}
             },
             Step::Where { path, wanted, negated } => {
                 let items = value.array_or_empty().iter();
@@ -293,7 +301,7 @@ impl<'a> Step<'a> {
                         .first()
                         .is_some_and(|found| unquoted_text(found) == *wanted)
                 };
-                items.filter(|item| equal(item) != *negated).collect()
+                found.extend(items.filter(|item| equal(item) != *negated));
             }
         }
     }

@@ -3,7 +3,7 @@
 //! Each file is a list of YAML documents, with an `object` and its expected `cells` by column.
 
 use api_machinery::resource::Resource;
-use api_machinery::table::{self, IncludeObject, RowWriter};
+use api_machinery::table::{self, IncludeObject, RowBuffer, RowWriter};
 use api_machinery::{encode, meta};
 use jiff::Timestamp;
 use serde_json::Value;
@@ -13,6 +13,7 @@ use crate::fixture::{files, resource_of, yaml};
 #[test]
 fn cells_are_what_kubectl_shows() {
     let now: Timestamp = "2026-01-01T01:00:00Z".parse().expect("time");
+    let mut buffer = RowBuffer::default();
     for (file, text) in files("tables") {
         for document in text.split("\n---\n") {
             let case = yaml(document);
@@ -26,22 +27,23 @@ fn cells_are_what_kubectl_shows() {
                     .unwrap_or_else(|| panic!("no column {name}"));
                 assert_eq!(&table::cell(column, object, now), expected, "{file}: {name} of {object}");
             }
-            assert_stored_row(&resource, object, now);
+            assert_stored_row(&resource, object, now, &mut buffer);
         }
     }
 }
 
-/// A row that is written from stored bytes must be that of the whole object.
-fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp) {
+/// A row that is written from stored bytes must be that of the whole object, whichever row the buffer held before.
+fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp, buffer: &mut RowBuffer) {
     let mut object = object.clone();
     meta::set_text(&mut object, "uid", "u");
     meta::set_resource_version(&mut object, 7);
     let columns = &resource.columns;
     let stored = encode::stored(&object).expect("has metadata");
     for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
-        let row = RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now).expect("a row");
+        let row =
+            RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now, buffer).expect("a row");
         assert_eq!(
-            String::from_utf8_lossy(&row),
+            String::from_utf8_lossy(row),
             table::row(columns, &object, "v1", include, now).to_string()
         );
     }

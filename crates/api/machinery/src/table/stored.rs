@@ -1,125 +1,132 @@
 //! Writes the rows of a table from stored objects, decoding only the fields that cells read.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
 use jiff::Timestamp;
-use serde_json::{Map, Value};
-use small_code::StableSort;
+use serde_json::Value;
 
+use super::selection::{FieldSelection, overwrite_object};
 use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
+use crate::reprint;
 use crate::scan::{self, Cursor};
-use crate::{encode, literal_json, meta, reprint};
 
-/// A tree of selected fields. The selection of a list applies to each of its items.
-#[derive(Debug, Default)]
-struct FieldSelection {
-    is_whole: bool,
-    fields: BTreeMap<Vec<u8>, FieldSelection>,
-}
-
-impl FieldSelection {
-    fn add<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) {
-        let mut part = self;
-        for name in path {
-            part = part.fields.entry(name.as_ref().into()).or_default();
-        }
-        part.is_whole = true;
-    }
-
-    /// The selection below a key, which is given as it is written.
-    fn field(&self, key: &[u8]) -> Option<&FieldSelection> {
-        if key.contains(&b'\\')
-            && let Some(decoded) = scan::decode_string(key)
-        {
-            return self.fields.get(decoded.as_bytes());
-        }
-        self.fields.get(scan::unquoted(key))
-    }
-
-    fn read(&self, json: &[u8], cursor: &mut Cursor<'_>) -> Option<Value> {
-        match json.get(cursor.position())? {
-            b'{' if !self.is_whole => {
-                let mut fields = Map::new();
-                cursor.members(|key, cursor| {
-                    let Some(part) = self.field(key) else { return cursor.skip().map(drop) };
-                    fields.insert(scan::decode_string(key)?.into_owned(), part.read(json, cursor)?);
-                    Some(())
-                })?;
-                Some(Value::Object(fields))
-            }
-            b'[' if !self.is_whole => {
-                let mut items = Vec::new();
-                cursor.items(|cursor| {
-                    items.push(self.read(json, cursor)?);
-                    Some(())
-                })?;
-                Some(Value::Array(items))
-            }
-            _ => literal_json::from_slice(cursor.skip()?).ok(),
-        }
-    }
-}
+const METADATA: &[u8] = br#""metadata""#;
+const RESOURCE_VERSION: &[u8] = br#""resourceVersion""#;
 
 /// Writes the same bytes as [`row`](super::row) gives for the decoded object.
 #[derive(Debug)]
 pub struct RowWriter {
-    /// What the cells read; `None` for everything but `managedFields`.
-    part: Option<FieldSelection>,
+    /// What the cells read.
+    part: FieldSelection,
+    /// Set where `part` is the whole object only because a [`Cell::Fn`] does not say what it reads.
+    omits_managed_fields: bool,
     version: &'static str,
     include: IncludeObject,
+}
+
+/// The memory of one row, which the next one uses again. It holds the last object, so it should not outlive a batch of rows.
+#[derive(Debug, Default)]
+pub struct RowBuffer {
+    object: Value,
+    json: Vec<u8>,
 }
 
 impl RowWriter {
     /// For these columns. `version` is that of `meta.k8s.io`.
     pub fn new(columns: &[Column], version: &'static str, include: IncludeObject) -> RowWriter {
         let mut part = FieldSelection::default();
+        let mut omits_managed_fields = false;
         for column in columns {
             match &column.cell {
-                Cell::Age => part.add(["metadata", "creationTimestamp"]),
+                Cell::Age => part.add("metadata.creationTimestamp".split('.')),
                 Cell::Path(path) => part.add(leading_fields(path)),
                 Cell::Reading(paths, _) => {
                     for path in *paths {
                         part.add(path.split('.'));
                     }
                 }
-                Cell::Fn(_) => return RowWriter { part: None, version, include },
+                Cell::Fn(_) => {
+                    part.add(Vec::<String>::new());
+                    omits_managed_fields = true;
+                }
             }
         }
 
-        RowWriter { part: Some(part), version, include }
+        RowWriter { part, omits_managed_fields, version, include }
     }
 
     /// The row of a stored object, or `None` if its bytes are malformed. `columns` must be those given to [`RowWriter::new`].
-    pub fn row(&self, columns: &[Column], stored: &[u8], revision: u64, now: Timestamp) -> Option<Vec<u8>> {
-        let mut object = match &self.part {
-            Some(part) => part.read(stored, &mut Cursor::new(stored)).filter(Value::is_object)?,
-            None => encode::parse_without_managed_fields(stored, revision).ok()?,
-        };
-        meta::set_resource_version(&mut object, revision);
-        let cells: Vec<Value> = columns.iter().map(|column| cell(column, &object, now)).collect();
+    pub fn row<'a>(
+        &self,
+        columns: &[Column],
+        stored: &[u8],
+        revision: u64,
+        now: Timestamp,
+        buffer: &'a mut RowBuffer,
+    ) -> Option<&'a [u8]> {
+        let RowBuffer { object, json: out } = buffer;
+        let revision = format!("\"{revision}\"");
+        let metadata = self.read(stored, revision.as_bytes(), object)?;
+        let cells: Vec<Value> = columns.iter().map(|column| cell(column, object, now)).collect();
 
-        let mut out = Vec::with_capacity(stored.len() + 512);
+        out.clear();
         out.extend_from_slice(br#"{"cells":"#);
-        serde_json::to_writer(&mut out, &cells).ok()?;
+        serde_json::to_writer(&mut *out, &cells).ok()?;
 
         out.extend_from_slice(br#","object":"#);
-        let revision = format!("\"{revision}\"");
         match self.include {
             IncludeObject::None => out.extend_from_slice(b"null"),
             IncludeObject::Metadata => {
                 out.extend_from_slice(br#"{"apiVersion":"meta.k8s.io/"#);
                 out.extend_from_slice(self.version.as_bytes());
                 out.extend_from_slice(br#"","kind":"PartialObjectMetadata","metadata":"#);
-                write_metadata(stored.strip_prefix(br#"{"metadata":"#)?, &revision, &mut out)?;
+                write_object(&metadata, out);
                 out.push(b'}');
             }
-            IncludeObject::Object => write_sorted(members(stored)?, &mut out, |key, json, out| match key {
-                br#""metadata""# => write_metadata(json, &revision, out),
-                _ => reprint::write(json, out),
-            })?,
+            IncludeObject::Object => {
+                let mut printed = Vec::new();
+                write_object(&metadata, &mut printed);
+                write_object(&members_with(&mut Cursor::new(stored), METADATA, &printed)?, out);
+            }
         }
         out.push(b'}');
-        Some(out)
+        Some(out.as_slice())
+    }
+
+    /// Makes `object` what the cells read, and returns the members of the metadata. They are most of a row, so one pass over
+    /// them serves both.
+    fn read<'a>(&self, stored: &'a [u8], revision: &'a [u8], object: &mut Value) -> Option<Members<'a>> {
+        // It is stored first, which is out of order.
+        let mut metadata =
+            object.as_object_mut().and_then(|fields| fields.remove("metadata")).unwrap_or_default();
+
+        let mut members = None;
+        overwrite_object(object, &mut |slots| {
+            Cursor::new(stored).members(|key, cursor| {
+                if key != METADATA {
+                    return self.part.read_member(key, cursor, slots, 0);
+                }
+                members = Some(members_with(cursor, RESOURCE_VERSION, revision)?);
+                Some(())
+            })
+        })?;
+        let members = members?;
+
+        if let Some(selected) = self.part.field(b"metadata") {
+            overwrite_object(&mut metadata, &mut |slots| {
+                for (key, json) in &members {
+                    let name = scan::unquoted(key);
+                    if let Some(part) = selected.field(name)
+                        && !(self.omits_managed_fields && name == b"managedFields")
+                    {
+                        part.read(&mut Cursor::new(json), slots.slot(name)?, 0)?;
+                    }
+                }
+                Some(())
+            })?;
+            object.as_object_mut()?.insert("metadata".to_owned(), metadata);
+        }
+        Some(members)
     }
 }
 
@@ -134,46 +141,41 @@ fn leading_fields(path: &str) -> Vec<String> {
     fields
 }
 
-type Members<'a> = Vec<(&'a [u8], &'a [u8])>;
+/// The keys and values of an object as they are printed, in the order of the keys.
+type Members<'a> = Vec<(&'a [u8], Cow<'a, [u8]>)>;
 
-/// The keys and values of the object that `json` starts with, as they are written. `None` if a key has an escape.
-fn members(json: &[u8]) -> Option<Members<'_>> {
-    let mut members = Vec::with_capacity(16);
-    Cursor::new(json).members(|key, cursor| {
-        members.push((key, cursor.skip()?));
-        if key.contains(&b'\\') { None } else { Some(()) }
+/// Advances past an object and returns its members, with one added or replaced. `None` if a key has an escape or comes twice.
+fn members_with<'a>(cursor: &mut Cursor<'a>, set_key: &'a [u8], set_value: &'a [u8]) -> Option<Members<'a>> {
+    let mut members: Members<'a> = Vec::with_capacity(16);
+    members.push((set_key, Cow::Borrowed(set_value)));
+
+    cursor.members(|key, cursor| {
+        if key == set_key {
+            return cursor.skip().map(drop);
+        }
+        if key.contains(&b'\\') {
+            return None;
+        }
+
+        let position =
+            members.binary_search_by(|(known, _)| scan::unquoted(known).cmp(scan::unquoted(key))).err()?;
+        members.insert(position, (key, reprint::read(cursor)?));
+        Some(())
     })?;
     Some(members)
 }
 
-fn write_metadata(json: &[u8], revision: &str, out: &mut Vec<u8>) -> Option<()> {
-    let mut members = members(json)?;
-    members.push((&br#""resourceVersion""#[..], revision.as_bytes()));
-    write_sorted(members, out, |_, json, out| reprint::write(json, out))
-}
-
-/// Writes an object in the order of its keys. `None` if it has one twice.
-fn write_sorted(
-    mut members: Members<'_>,
-    out: &mut Vec<u8>,
-    write_value: impl Fn(&[u8], &[u8], &mut Vec<u8>) -> Option<()>,
-) -> Option<()> {
-    members.stable_sort_by_key(|&(key, _)| scan::unquoted(key));
-    if members.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-        return None;
-    }
-
+fn write_object(members: &Members<'_>, out: &mut Vec<u8>) {
     out.push(b'{');
-    for (at, (key, json)) in members.into_iter().enumerate() {
+    for (at, (key, json)) in members.iter().enumerate() {
         if at > 0 {
             out.push(b',');
         }
         out.extend_from_slice(key);
         out.push(b':');
-        write_value(key, json, out)?;
+        out.extend_from_slice(json);
     }
     out.push(b'}');
-    Some(())
 }
 
 #[cfg(test)]
@@ -181,6 +183,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::encode;
 
     #[test]
     fn a_row_is_that_of_the_decoded_object_for_any_path() {
@@ -219,6 +222,8 @@ mod tests {
             Cell::Fn(|object, _| object["spec"].clone()),
             Cell::Reading(&["spec.list.n"], |object, _| object["spec"]["list"][1]["n"].clone()),
         ];
+
+        let mut buffer = RowBuffer::default();
         for cell in paths.map(|path| Cell::Path(path.into())).into_iter().chain(others) {
             let name = "A".into();
             let kind = "string".into();
@@ -226,12 +231,15 @@ mod tests {
                 [Column { name, kind, format: "".into(), description: "".into(), priority: 0, cell }];
             for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
                 let row = RowWriter::new(&columns, "v1beta1", include)
-                    .row(&columns, &stored, 7, now)
+                    .row(&columns, &stored, 7, now, &mut buffer)
                     .expect("a row");
                 let expected = super::super::row(&columns, &decoded, "v1beta1", include, now).to_string();
-                assert_eq!(String::from_utf8_lossy(&row), expected, "{:?}", columns[0].cell);
+                assert_eq!(String::from_utf8_lossy(row), expected, "{:?}", columns[0].cell);
             }
         }
-        assert_eq!(RowWriter::new(&[], "v1", IncludeObject::None).row(&[], b"\0unreadable", 7, now), None);
+        assert_eq!(
+            RowWriter::new(&[], "v1", IncludeObject::None).row(&[], b"\0unreadable", 7, now, &mut buffer),
+            None
+        );
     }
 }

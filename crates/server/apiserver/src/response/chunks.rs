@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api_machinery::negotiate::Media;
 use api_machinery::status::ApiError;
+use api_machinery::table::RowBuffer;
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 
@@ -101,8 +102,9 @@ impl ListEncoder {
 
     /// Appends items.
     pub fn write_all(&mut self, objects: &[Arc<CachedObject>], out: &mut BytesMut) -> Result<(), ApiError> {
+        let mut row = RowBuffer::default();
         for object in objects {
-            self.write(object, out)?;
+            self.write(object, &mut row, out)?;
             self.is_first = false;
         }
         Ok(())
@@ -116,7 +118,8 @@ impl ListEncoder {
             && let Some((sharing, time)) = &self.sharing
         {
             let role = if self.is_first { "first item" } else { "item" };
-            let encoded = sharing.get(object, role, *time, &mut |out| self.write(object, out));
+            let encoded = sharing
+                .get(object, role, *time, &mut |out| self.write(object, &mut RowBuffer::default(), out));
             self.is_first = false;
             return encoded;
         }
@@ -129,19 +132,19 @@ impl ListEncoder {
             return Ok(self.buffers.chunk(out));
         }
 
-        let mut out = BytesMut::new();
+        let mut out = BytesMut::with_capacity(stored);
         self.write_all(objects, &mut out)?;
         Ok(shared::compact(out))
     }
 
-    fn write(&self, object: &CachedObject, out: &mut BytesMut) -> Result<(), ApiError> {
-        let _decoding = if self.is_copy() { None } else { self.memory.lock_large_decode(&object.packed) };
+    fn write(&self, object: &CachedObject, row: &mut RowBuffer, out: &mut BytesMut) -> Result<(), ApiError> {
+        let large_decode = if self.is_copy() { None } else { self.memory.lock_large_decode(&object.packed) };
         match self.format {
             Media::Json => {
                 if !self.is_first {
                     out.extend_from_slice(b",");
                 }
-                self.items.write_json(object, out);
+                self.items.write_json(object, row, out);
             }
             Media::Yaml => {
                 let item = Value::Array(vec![self.items.value(object)]);
@@ -152,6 +155,11 @@ impl ListEncoder {
                     out.extend_from_slice(&api_protobuf::list::item(&self.items.value(object))?);
                 }
             }
+        }
+
+        // Only the holder of the lock may have a large object decoded.
+        if large_decode.is_some() {
+            *row = RowBuffer::default();
         }
         Ok(())
     }

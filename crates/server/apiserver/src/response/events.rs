@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api_machinery::clock::Clock;
 use api_machinery::negotiate::{Media, Transform};
-use api_machinery::table::RowWriter;
+use api_machinery::table::{RowBuffer, RowWriter};
 use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 
@@ -75,14 +75,14 @@ impl EventRenderer {
             object.write_json(out);
         } else if is_metadata(&self.call) {
             table::write_metadata(object, out);
-        } else if let Some(row) = self.later_row(object) {
+        } else if let Some(row) = self.later_row(object, &mut RowBuffer::default()) {
             let version = self.call.accept.meta_version;
             let revision = object.revision;
             let head = format!(
                 r#"{{"apiVersion":"meta.k8s.io/{version}","columnDefinitions":null,"kind":"Table","metadata":{{"resourceVersion":"{revision}"}},"rows":["#
             );
             out.extend_from_slice(head.as_bytes());
-            out.extend_from_slice(&row);
+            out.extend_from_slice(row);
             out.extend_from_slice(b"]}");
         } else {
             out.extend_from_slice(self.transform(object).to_string().as_bytes());
@@ -92,12 +92,12 @@ impl EventRenderer {
     }
 
     /// The row of a table that is not the first.
-    fn later_row(&self, object: &CachedObject) -> Option<Vec<u8>> {
+    fn later_row<'a>(&self, object: &CachedObject, buffer: &'a mut RowBuffer) -> Option<&'a [u8]> {
         let rows = self.rows.as_ref()?;
         if !self.sent_columns.load(Ordering::Relaxed) {
             return None;
         }
-        table::stored_row(rows, &self.call.resource, object, self.clock.now())
+        table::stored_row(rows, &self.call.resource, object, self.clock.now(), buffer)
     }
 
     fn transform(&self, object: &CachedObject) -> Value {

@@ -6,7 +6,7 @@ use api_machinery::clock::Clock;
 use api_machinery::negotiate::{Media, Transform};
 use api_machinery::resource::{Cell, Column, Resource};
 use api_machinery::status::ApiError;
-use api_machinery::table::{self, IncludeObject, RowWriter};
+use api_machinery::table::{self, IncludeObject, RowBuffer, RowWriter};
 use bytes::BytesMut;
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -90,16 +90,17 @@ pub fn row_writer(call: &ResourceCall) -> Option<RowWriter> {
 }
 
 /// An object's row in JSON, unless that takes the whole decoded object.
-pub fn stored_row(
+pub fn stored_row<'a>(
     rows: &RowWriter,
     resource: &Resource,
     object: &CachedObject,
     now: Timestamp,
-) -> Option<Vec<u8>> {
+    buffer: &'a mut RowBuffer,
+) -> Option<&'a [u8]> {
     if object.revision == 0 {
         return None;
     }
-    rows.row(&resource.columns, &object.bytes(), object.revision, now)
+    rows.row(&resource.columns, &object.bytes(), object.revision, now, buffer)
 }
 
 /// An object as a value in the version of the path.
@@ -182,11 +183,11 @@ impl ItemRenderer {
         value
     }
 
-    pub fn write_json(&self, object: &CachedObject, out: &mut BytesMut) {
+    pub fn write_json(&self, object: &CachedObject, buffer: &mut RowBuffer, out: &mut BytesMut) {
         if let Some(rows) = &self.rows
-            && let Some(row) = stored_row(&rows.writer, &rows.resource, object, rows.now)
+            && let Some(row) = stored_row(&rows.writer, &rows.resource, object, rows.now, buffer)
         {
-            return out.extend_from_slice(&row);
+            return out.extend_from_slice(row);
         }
 
         match &self.form {

@@ -1,6 +1,7 @@
 //! Accessors and predicates for `Pod` objects.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec, Volume};
@@ -130,18 +131,17 @@ pub(crate) fn all_containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 /// The volumes that some container mounts or has as a device. As upstream, the others are not set up: charts list volumes
 /// for features that are switched off, whose Secrets do not exist.
 pub(crate) fn used_volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    spec(pod).volumes.iter().flatten().filter(move |volume| is_volume_used(pod, volume))
-}
-
-fn is_volume_used(pod: &Pod, volume: &Volume) -> bool {
     let declared = all_containers(pod).map(|container| (&container.volume_mounts, &container.volume_devices));
     let ephemeral = ephemeral_containers(pod)
         .iter()
         .map(|ephemeral| (&ephemeral.volume_mounts, &ephemeral.volume_devices));
-    declared.chain(ephemeral).any(|(mounts, devices)| {
-        mounts.iter().flatten().any(|mount| mount.name == volume.name)
-            || devices.iter().flatten().any(|device| device.name == volume.name)
-    })
+
+    let mut used = BTreeSet::new();
+    for (mounts, devices) in declared.chain(ephemeral) {
+        used.extend(mounts.iter().flatten().map(|mount| mount.name.as_str()));
+        used.extend(devices.iter().flatten().map(|device| device.name.as_str()));
+    }
+    spec(pod).volumes.iter().flatten().filter(move |volume| used.contains(volume.name.as_str()))
 }
 
 /// The priority of `system-cluster-critical`.

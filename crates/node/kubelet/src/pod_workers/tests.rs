@@ -1,6 +1,7 @@
 //! Pod workers against a fake runtime and a fake API server, on virtual time.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use api_client::Context;
 use api_machinery::clock::Clock;
@@ -40,10 +41,16 @@ mod updates;
 mod upgrade;
 mod volumes;
 
-struct NoMounts;
+/// Mounts nothing, and counts the calls that are costly on a real node.
+#[derive(Default)]
+struct NoMounts {
+    tmpfs_calls: AtomicUsize,
+    table_reads: AtomicUsize,
+}
 
 impl host::mount::Mounts for NoMounts {
     fn tmpfs(&self, _: &Path, _: Option<u64>) -> std::io::Result<()> {
+        self.tmpfs_calls.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 
@@ -64,6 +71,7 @@ impl host::mount::Mounts for NoMounts {
     }
 
     fn under(&self, _: &Path) -> std::io::Result<Vec<PathBuf>> {
+        self.table_reads.fetch_add(1, Ordering::Relaxed);
         Ok(Vec::new())
     }
 }
@@ -71,6 +79,7 @@ impl host::mount::Mounts for NoMounts {
 struct Node {
     api: FakeApi,
     runtime: Arc<FakeRuntime>,
+    mounts: Arc<NoMounts>,
     context: Context,
     workers: WorkerRegistry,
     pressure: watch::Sender<Conditions>,
@@ -110,6 +119,7 @@ impl Node {
             pauser: PodPauser::new(context.clone(), runtime.clone(), names, data.path().to_owned(), freezer),
             api,
             runtime,
+            mounts: Arc::default(),
             context,
             workers,
             pressure,
@@ -137,7 +147,7 @@ impl Node {
             context.clone(),
             config.clone(),
             self.runtime.clone(),
-            Arc::new(NoMounts),
+            self.mounts.clone(),
             workers.clone(),
         );
         kubelet.cpus = Arc::new(crate::cpu_manager::tests::load(config).expect("a CPU manager"));

@@ -67,8 +67,8 @@ impl VolumeManager {
 
         match medium {
             Medium::Disk => return Ok(missing),
-            // A new directory is no mount point, and the mount table of a full node is long.
-            _ if !missing && self.mounts.under(path)?.iter().any(|at| at == path) => return Ok(false),
+            // Not from the mount table, which grows with every such volume.
+            _ if !missing && host::bind_mounts::is_mount_point(path)? => return Ok(false),
             Medium::Memory { size } => self.mounts.tmpfs(path, size)?,
             Medium::HugePages { page_size, size } => self.mounts.hugetlbfs(path, page_size, size)?,
         }

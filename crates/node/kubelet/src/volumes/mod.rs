@@ -22,6 +22,7 @@ mod upstream_names;
 mod payload;
 mod projected;
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -37,6 +38,7 @@ use tokio::time::Instant;
 
 use self::claim_records::CLAIMS_DIR;
 use self::empty_dir::Medium;
+use self::nested_mounts::NestedMounts;
 use self::payload::Files;
 use crate::csi::{self, CsiManager};
 use crate::events::EventRecorder;
@@ -132,6 +134,14 @@ struct SetUpResult<'a> {
     prepared: Result<Option<Timestamp>, VolumeError>,
 }
 
+/// A volume that was set up or refreshed.
+#[derive(Default)]
+struct Prepared {
+    refresh_at: Option<Timestamp>,
+    /// The digest of the files that were written.
+    written: Option<u64>,
+}
+
 /// The path of a volume that is not a hostPath.
 pub(crate) fn volume_path(pod_dir: &Path, volume: &Volume) -> PathBuf {
     if volume.nfs.is_some() {
@@ -195,10 +205,11 @@ impl VolumeManager {
     /// Sets up or refreshes the volumes that the pod's containers use. Returns when the next refresh is due.
     pub async fn prepare(&self, pod: &Pod, pod_ips: &[String]) -> Result<Option<Timestamp>, VolumeError> {
         let _set_up = self.set_ups.lock(uid(pod).to_owned()).await;
+        let nested = NestedMounts::of(pod);
 
         // All at once, as upstream: one slow driver or server must not add to the wait for the others.
         let set_ups: Vec<_> =
-            used_volumes(pod).map(|volume| self.set_up_volume(pod, pod_ips, volume)).collect();
+            used_volumes(pod).map(|volume| self.set_up_volume(pod, pod_ips, &nested, volume)).collect();
         let results = futures::future::join_all(set_ups).await;
 
         let mut refresh: Option<Timestamp> = None;
@@ -235,15 +246,22 @@ impl VolumeManager {
         first_error.map_or(Ok(refresh), Err)
     }
 
-    async fn set_up_volume<'a>(&self, pod: &Pod, pod_ips: &[String], volume: &'a Volume) -> SetUpResult<'a> {
+    async fn set_up_volume<'a>(
+        &self,
+        pod: &Pod,
+        pod_ips: &[String],
+        nested: &NestedMounts<'_>,
+        volume: &'a Volume,
+    ) -> SetUpResult<'a> {
         let was_mounted = self.states.is_mounted(uid(pod), &volume.name);
         let started = Instant::now();
         let mut plugin = metrics_plugin_name(volume);
 
         let prepared = if pvc::uses_pvc(volume) {
-            self.prepare_claim(pod, volume, &mut plugin).await.map(|()| None)
+            // Boxed, or every volume of the pod would hold the memory that this one needs.
+            Box::pin(self.prepare_claim(pod, volume, &mut plugin)).await.map(|()| Prepared::default())
         } else {
-            let prepared = self.prepare_inline_volume(pod, pod_ips, volume).await;
+            let prepared = self.prepare_inline_volume(pod, pod_ips, nested, volume).await;
             prepared.map_err(|reason| VolumeError::SetUp { volume: volume.name.clone(), reason })
         };
 
@@ -253,8 +271,11 @@ impl VolumeManager {
         if let Some(plugin) = plugin {
             self.states.record_set_up(uid(pod), &volume.name, &plugin, started, prepared.is_ok());
         }
+        if let Ok(Prepared { written: Some(digest), .. }) = prepared {
+            self.states.record_files(uid(pod), &volume.name, digest);
+        }
 
-        SetUpResult { volume, was_mounted, prepared }
+        SetUpResult { volume, was_mounted, prepared: prepared.map(|prepared| prepared.refresh_at) }
     }
 
     fn path_of(&self, pod: &Pod, volume: &Volume) -> PathBuf {
@@ -286,13 +307,14 @@ impl VolumeManager {
             || (self.is_mount_point(path)? && !self.csi.is_incomplete_at(path)))
     }
 
-    /// Sets up or refreshes a volume that is not a PVC. Returns when it must be refreshed.
+    /// Sets up or refreshes a volume that is not a PVC.
     async fn prepare_inline_volume(
         &self,
         pod: &Pod,
         pod_ips: &[String],
+        nested: &NestedMounts<'_>,
         volume: &Volume,
-    ) -> anyhow::Result<Option<Timestamp>> {
+    ) -> anyhow::Result<Prepared> {
         let path = self.path_of(pod, volume);
         if let Some(source) = &volume.host_path {
             // Only once, as upstream: a refresh must not create what an administrator has removed or unmounted.
@@ -301,40 +323,49 @@ impl VolumeManager {
                 self.prepare_cni_path(pod, &path).await?;
                 self.prepare_host_path(pod, volume, source, &path)?;
             }
-            return Ok(None);
+            return Ok(Prepared::default());
         }
 
         // An image volume is pulled when the first container that mounts it is created.
         if volume.image.is_some() {
-            return Ok(None);
+            return Ok(Prepared::default());
         }
 
         if let Some(source) = csi::inline_source(pod, volume) {
             if !self.is_mounted(pod, volume, &path)? {
-                self.csi.publish(pod, &source).await?;
+                Box::pin(self.csi.publish(pod, &source)).await?;
             }
-            return Ok(None);
+            return Ok(Prepared::default());
         }
 
         if let Some(source) = &volume.nfs {
             self.mount_nfs(source, &[], false, &path).await?;
-            return Ok(None);
+            return Ok(Prepared::default());
         }
 
         if let Some(source) = &volume.empty_dir {
             self.set_up_empty_dir(pod, source, &path)?;
-            return Ok(None);
+            return Ok(Prepared::default());
         }
 
         let Some(projected) = self.projector.collect_files(pod, pod_ips, volume).await? else {
             return Err(unsupported_type_error(volume));
         };
-        self.write_files(pod, volume, &path, projected.files).map_err(NodeIoError::during("write", &path))?;
-        Ok(projected.refresh_at)
+        let written = self
+            .write_files(pod, volume, nested, &path, projected.files)
+            .map_err(NodeIoError::during("write", &path))?;
+        Ok(Prepared { refresh_at: projected.refresh_at, written })
     }
 
-    /// Writes a configMap, secret, downwardAPI or projected volume.
-    fn write_files(&self, pod: &Pod, volume: &Volume, path: &Path, files: Files) -> std::io::Result<()> {
+    /// Writes a configMap, secret, downwardAPI or projected volume. Returns the digest of its files, unless it has just got them.
+    fn write_files(
+        &self,
+        pod: &Pod,
+        volume: &Volume,
+        nested: &NestedMounts<'_>,
+        path: &Path,
+        files: Files,
+    ) -> std::io::Result<Option<u64>> {
         // The API accepts paths such as `./app.conf`, which charts often have.
         let mut files: Files =
             files.into_iter().map(|(path, file)| (clean_path(&path), file)).collect_btree();
@@ -344,19 +375,27 @@ impl VolumeManager {
             }
         }
 
+        // A change of any object refreshes all of the pod's volumes. Rotating all would otherwise cost the square of their number.
+        let mount_points = nested.mount_points(&volume.name, &files);
+        let digest = digest_of(&files, &mount_points);
+        if self.states.has_recent_files(uid(pod), &volume.name, digest) {
+            return Ok(None);
+        }
+
         let is_secret = volume.secret.is_some() || volume.projected.is_some();
         let medium = if is_secret { Medium::Memory { size: None } } else { Medium::Disk };
         let root_mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
         self.create_directory(path, medium)?;
         volume_ownership::set_root(pod, path, root_mode)?;
-        for mount_point in nested_mounts::mount_points(pod, &volume.name, &files) {
+        for mount_point in mount_points {
             host::files::create_dir_if_missing(&path.join(mount_point), 0o755)?;
         }
 
         // Named as by upstream's `AtomicWriter`, because programs that watch the volume skip the directory by its name.
         let time = self.context.clock.now().strftime("%Y_%m_%d_%H_%M_%S");
         let generation = format!("{time}.{}", self.context.entropy.u64() >> 32);
-        host::files::project(path, &files, &generation).map(drop)
+        host::files::project(path, &files, &generation)?;
+        Ok(Some(digest))
     }
 
     /// Unmounts and removes the pod's volumes. Its containers must have stopped.
@@ -406,6 +445,15 @@ impl VolumeManager {
 /// timeout, so that each operation of a pod holds at most one thread.
 async fn run_blocking(work: impl FnOnce() -> std::io::Result<()> + Send + 'static) -> std::io::Result<()> {
     small_code::spawn_blocking(work).await?
+}
+
+fn digest_of(files: &Files, mount_points: &[&Path]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    for (path, file) in files {
+        (path, &file.bytes, file.mode, file.user).hash(&mut hasher);
+    }
+    mount_points.hash(&mut hasher);
+    hasher.finish()
 }
 
 /// The earlier of two refresh times, where `None` means never.

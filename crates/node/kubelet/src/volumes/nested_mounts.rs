@@ -2,7 +2,7 @@
 //!
 //! Containers get these volumes read-only, so the runtime cannot create the directory for another volume that is mounted below.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
@@ -11,35 +11,50 @@ use super::payload::Files;
 use crate::paths::clean_path;
 use crate::pod::{all_containers, ephemeral_containers};
 
-/// The directories that the volume named `volume` needs beside its `files`, relative to its root.
-pub(super) fn mount_points(pod: &Pod, volume: &str, files: &Files) -> BTreeSet<PathBuf> {
-    let of_containers = all_containers(pod).map(|container| &container.volume_mounts);
-    let of_ephemeral_containers = ephemeral_containers(pod).iter().map(|container| &container.volume_mounts);
+/// By volume name, the mount points directly below the volume's mounts, relative to its root.
+#[derive(Default)]
+pub(super) struct NestedMounts<'a>(BTreeMap<&'a str, BTreeSet<PathBuf>>);
 
-    let mut directories = BTreeSet::new();
-    for mounts in of_containers.chain(of_ephemeral_containers).flatten() {
-        for outer in mounts.iter().filter(|mount| mount.name == volume) {
-            directories.extend(directly_below(outer, mounts));
+impl<'a> NestedMounts<'a> {
+    pub fn of(pod: &'a Pod) -> Self {
+        let of_containers = all_containers(pod).map(|container| &container.volume_mounts);
+        let of_ephemeral_containers =
+            ephemeral_containers(pod).iter().map(|container| &container.volume_mounts);
+
+        let mut nested = Self::default();
+        for mounts in of_containers.chain(of_ephemeral_containers).flatten() {
+            nested.add_container(mounts);
+        }
+        nested
+    }
+
+    fn add_container(&mut self, mounts: &'a [VolumeMount]) {
+        let mut volumes_at: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+        for mount in mounts {
+            volumes_at.entry(clean_path(&mount.mount_path)).or_default().push(&mount.name);
+        }
+
+        for path in volumes_at.keys().map(Path::new) {
+            // Only the nearest mount above has to provide the directory.
+            let nearest = path
+                .ancestors()
+                .skip(1)
+                .find_map(|outer| Some((volumes_at.get(outer.to_str()?)?, path.strip_prefix(outer).ok()?)));
+            let Some((volumes, relative)) = nearest else { continue };
+            for volume in volumes {
+                self.0.entry(volume).or_default().insert(relative.to_owned());
+            }
         }
     }
 
-    // A projected file or directory is a mount point already, and a directory of its name would hide it.
-    directories.retain(|directory| !files.keys().any(|file| Path::new(file).starts_with(directory)));
-    directories
-}
-
-/// The mounts below `outer` that are not below another such mount, relative to `outer`.
-fn directly_below(outer: &VolumeMount, mounts: &[VolumeMount]) -> Vec<PathBuf> {
-    let path_of = |mount: &VolumeMount| PathBuf::from(clean_path(&mount.mount_path));
-    let root = path_of(outer);
-    let below: Vec<PathBuf> = mounts
-        .iter()
-        .filter_map(|mount| Some(path_of(mount).strip_prefix(&root).ok()?.to_owned()))
-        .filter(|relative| !relative.as_os_str().is_empty())
-        .collect();
-
-    let is_in_another = |path: &PathBuf| below.iter().any(|other| other != path && path.starts_with(other));
-    below.iter().filter(|path| !is_in_another(path)).cloned().collect()
+    /// The directories that a volume needs beside its `files`.
+    pub fn mount_points(&self, volume: &str, files: &Files) -> Vec<&Path> {
+        let directories = self.0.get(volume).into_iter().flatten().map(PathBuf::as_path);
+        // A projected file or directory is a mount point already, and a directory of its name would hide it.
+        directories
+            .filter(|directory| !files.keys().any(|file| Path::new(file).starts_with(directory)))
+            .collect()
+    }
 }
 
 #[cfg(test)]
@@ -58,6 +73,6 @@ mod tests {
         let pod = serde_json::from_value(pod).expect("a pod");
         let files =
             Files::from([("key".to_owned(), ProjectedFile { bytes: Vec::new(), mode: 0o644, user: None })]);
-        assert_eq!(mount_points(&pod, "outer", &files), ["b", "d/e"].map(PathBuf::from).into());
+        assert_eq!(NestedMounts::of(&pod).mount_points("outer", &files), ["b", "d/e"].map(Path::new));
     }
 }

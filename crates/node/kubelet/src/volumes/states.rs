@@ -1,12 +1,17 @@
-//! Which volumes pods need and which are mounted, for `volume_manager_total_volumes` and `storage_operation_*`.
+//! Which volumes pods need and which are mounted, for `volume_manager_total_volumes` and `storage_operation_*`, and
+//! what was last written to them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use instrumentation::GaugeGuard;
 use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};
+
+/// How long written files are taken to be intact. Upstream checks them at every sync of the pod, about once a minute.
+const FILES_TRUSTED_FOR: Duration = Duration::from_secs(60);
 
 /// The volumes of each pod, by UID and volume name.
 #[derive(Default)]
@@ -16,6 +21,8 @@ struct VolumeState {
     plugin: String,
     _desired: GaugeGuard,
     mounted: Option<GaugeGuard>,
+    /// The digest of its files, and when they were written or found intact.
+    written: Option<(u64, Instant)>,
 }
 
 impl VolumeStates {
@@ -34,7 +41,11 @@ impl VolumeStates {
             plugin: plugin.to_owned(),
             _desired: VOLUMES.with([plugin, "desired_state_of_world"]).track(),
             mounted: None,
+            written: None,
         });
+        if !succeeded {
+            state.written = None;
+        }
 
         let actual = VOLUMES.with([plugin, "actual_state_of_world"]);
         if state.mounted.is_none() || !succeeded {
@@ -51,11 +62,26 @@ impl VolumeStates {
         pods.get(uid).and_then(|volumes| volumes.get(volume)).is_some_and(|state| state.mounted.is_some())
     }
 
+    /// Whether a volume was given the files with this digest a short while ago.
+    pub(super) fn has_recent_files(&self, uid: &str, volume: &str, digest: u64) -> bool {
+        let pods = self.0.lock();
+        let written = pods.get(uid).and_then(|volumes| volumes.get(volume)?.written);
+        written.is_some_and(|(known, at)| known == digest && at.elapsed() < FILES_TRUSTED_FOR)
+    }
+
+    /// Records the files of a volume whose set-up is recorded.
+    pub(super) fn record_files(&self, uid: &str, volume: &str, digest: u64) {
+        if let Some(state) = self.0.lock().get_mut(uid).and_then(|volumes| volumes.get_mut(volume)) {
+            state.written = Some((digest, Instant::now()));
+        }
+    }
+
     /// Records an attempt to unmount all volumes of a pod.
     pub(super) fn record_teardown(&self, uid: &str, started: Instant, succeeded: bool) {
         let mut pods = self.0.lock();
-        let Some(volumes) = pods.get(uid) else { return };
-        for state in volumes.values().filter(|state| state.mounted.is_some()) {
+        let Some(volumes) = pods.get_mut(uid) else { return };
+        for state in volumes.values_mut().filter(|state| state.mounted.is_some()) {
+            state.written = None;
             record_operation("volume_unmount", &state.plugin, started, succeeded);
         }
 

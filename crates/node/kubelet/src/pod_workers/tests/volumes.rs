@@ -191,3 +191,55 @@ async fn a_volume_is_set_up_only_once_a_container_uses_it() {
     node.status(&path, "debugged", runs).await;
     assert!(node.volume_file("empty-dir", "later").is_directory());
 }
+
+const MANY_SECRETS: usize = 20;
+
+fn put_secret(node: &Node, name: &str, base64: &str) {
+    node.api.put(&format!("namespaces/default/secrets/{name}"), json!({"data": {"key": base64}}));
+}
+
+/// Starts a pod with a volume for each of many Secrets, and returns their names.
+async fn start_with_many_secrets(node: &Node) -> Vec<String> {
+    let names: Vec<String> = (0..MANY_SECRETS).map(|number| format!("s{number}")).collect();
+    for name in &names {
+        put_secret(node, name, "b2xk");
+    }
+
+    let mounts: Vec<_> = names
+        .iter()
+        .map(|name| json!({"name": name, "mountPath": format!("/{name}"), "subPath": "key"}))
+        .collect();
+    let volumes: Vec<_> =
+        names.iter().map(|name| json!({"name": name, "secret": {"secretName": name}})).collect();
+    let path = node.pod(json!({"volumeMounts": mounts}), json!({"volumes": volumes}));
+    node.status(&path, "ready", is_ready).await;
+    names
+}
+
+#[tokio::test(start_paused = true)]
+async fn rotating_many_secrets_writes_each_volume_once_and_reads_no_mount_table() {
+    let node = Node::new();
+    let names = start_with_many_secrets(&node).await;
+
+    for name in &names {
+        put_secret(&node, name, "bmV3");
+        until_reads(&node.volume_file("secret", &format!("{name}/key")), "new").await;
+    }
+
+    // No mount is real here, so each write of a volume asks for one.
+    assert_eq!(node.mounts.tmpfs_calls.load(Ordering::Relaxed), 2 * MANY_SECRETS);
+    assert_eq!(node.mounts.table_reads.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_later_refresh_restores_the_files_of_an_unchanged_secret() {
+    let node = Node::new();
+    start_with_many_secrets(&node).await;
+    let file = node.volume_file("secret", "s0/key");
+    std::fs::remove_file(&file).expect("removed");
+
+    tokio::time::sleep(Duration::from_secs(61)).await;
+    put_secret(&node, "s1", "bmV3");
+
+    until_reads(&file, "old").await;
+}

@@ -214,6 +214,11 @@ pub trait Lookup: Send + Sync {
         None
     }
 
+    /// The revision of a cached object, without decoding it; `None` if that is not known.
+    fn revision_of(&self, _group: &str, _plural: &str, _namespace: &str, _name: &str) -> Option<u64> {
+        None
+    }
+
     /// A label of a node, as [`Lookup::get`] would find it.
     async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
         let node = self.get("", "nodes", "", node).await?;

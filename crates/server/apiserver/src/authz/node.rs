@@ -1,15 +1,18 @@
 //! The Node authorizer: a kubelet may read what the pods on its node reference, and write its own objects.
 //!
-//! There is no graph: the node's pods are examined on each request. NodeRestriction admission checks writes whose owner
-//! only the body reveals.
+//! There is no graph: the node's pods are examined on each request, and only long lists of references are remembered.
+//! NodeRestriction admission checks writes whose owner only the body reveals.
 
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
+use offload::Mutex;
 use pod_rules::volume_record::{RECORD, Record};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::rules::Rule;
 use super::{Verdict, bootstrap_policy};
@@ -21,6 +24,10 @@ const PREFIX: &str = "system:node:";
 /// The Secrets of a CSI PersistentVolume that the kubelet reads.
 const NODE_SECRET_FIELDS: [&str; 3] = ["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
 pub const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
+/// A pod with fewer references to one resource is cheap to examine again.
+const MIN_REMEMBERED_NAMES: usize = 16;
+/// Beyond this many names in all, the oldest pods' are dropped.
+const MAX_REMEMBERED_NAMES: usize = 8192;
 
 /// The node name of a user: `None` if it is not a node, empty if the name is missing.
 pub fn node_name_of(user: &UserInfo) -> Option<&str> {
@@ -32,6 +39,19 @@ pub fn node_name_of(user: &UserInfo) -> Option<&str> {
 pub struct NodeAuthorizer {
     lookup: Arc<dyn Lookup>,
     rules: Vec<Rule>,
+    /// Newest first.
+    remembered: Mutex<VecDeque<PodReferences>>,
+}
+
+/// The objects of one resource that one revision of a pod names. The kubelet requests each of them, so decoding the pod every
+/// time would cost the square of their number.
+struct PodReferences {
+    node: String,
+    namespace: String,
+    pod: String,
+    revision: u64,
+    resource: String,
+    names: BTreeSet<String>,
 }
 
 fn no_opinion(reason: &str) -> Result<Verdict, ApiError> {
@@ -44,7 +64,7 @@ fn allow() -> Result<Verdict, ApiError> {
 
 impl NodeAuthorizer {
     pub fn new(lookup: Arc<dyn Lookup>) -> NodeAuthorizer {
-        NodeAuthorizer { lookup, rules: bootstrap_policy::node_rules() }
+        NodeAuthorizer { lookup, rules: bootstrap_policy::node_rules(), remembered: Mutex::default() }
     }
 
     pub async fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
@@ -256,7 +276,53 @@ impl NodeAuthorizer {
         names_in: fn(&Value) -> Vec<&str>,
     ) -> Result<bool, ApiError> {
         let name = info.name.as_str();
-        self.any_pod_matches(node, &info.namespace, name, |pod| names_in(pod).contains(&name)).await
+        if self.is_remembered(node, info) {
+            return Ok(true);
+        }
+
+        let names_it = |pod: &Value| {
+            let names = names_in(pod);
+            let is_named = names.contains(&name);
+            if is_named && names.len() >= MIN_REMEMBERED_NAMES {
+                self.remember(pod, &info.resource, &names);
+            }
+            is_named
+        };
+        self.any_pod_matches(node, &info.namespace, name, names_it).await
+    }
+
+    /// Whether a remembered pod of the node names the object, and has not changed since.
+    fn is_remembered(&self, node: &str, info: &RequestInfo) -> bool {
+        self.remembered.lock().iter().any(|known| {
+            known.node == node
+                && known.namespace == info.namespace
+                && known.resource == info.resource
+                && known.names.contains(&info.name)
+                && self.lookup.revision_of("", "pods", &known.namespace, &known.pod) == Some(known.revision)
+        })
+    }
+
+    fn remember(&self, pod: &Value, resource: &str, names: &[&str]) {
+        let Ok(revision) = pod.str_at("/metadata/resourceVersion").parse() else { return };
+        let new = PodReferences {
+            node: references::node_name(pod).to_owned(),
+            namespace: pod.str_at("/metadata/namespace").to_owned(),
+            pod: pod.str_at("/metadata/name").to_owned(),
+            revision,
+            resource: resource.to_owned(),
+            names: names.iter().map(|name| (*name).to_owned()).collect_btree(),
+        };
+
+        let mut remembered = self.remembered.lock();
+        let mut total = new.names.len();
+        remembered.retain(|old| {
+            if old.pod == new.pod && old.namespace == new.namespace && old.resource == new.resource {
+                return false;
+            }
+            total += old.names.len();
+            total <= MAX_REMEMBERED_NAMES
+        });
+        remembered.push_front(new);
     }
 
     /// Whether the kubelet must pass this Secret to the CSI driver of a PV that one of its pods uses. The Secrets of a
@@ -382,6 +448,7 @@ mod tests {
     use super::*;
     use crate::admission::testing::Objects;
     use serde_json::json;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     fn info(text: &str) -> RequestInfo {
         let [verb, group, namespace, resource, name] = text.split(' ').collect::<Vec<_>>()[..] else {
@@ -508,6 +575,92 @@ mod tests {
                 authorizer.decide(&UserInfo::new(node, &[NODES_GROUP]), &info(text)).await.expect("decided");
             assert_eq!(matches!(verdict, Verdict::Allow(_)), want, "{node} {text}");
         }
+    }
+
+    /// Counts how often pods are decoded.
+    struct CountedPods {
+        objects: Arc<Objects>,
+        scans: AtomicUsize,
+    }
+
+    #[async_trait::async_trait]
+    impl Lookup for CountedPods {
+        async fn get(
+            &self,
+            group: &str,
+            plural: &str,
+            namespace: &str,
+            name: &str,
+        ) -> Result<Option<Arc<Value>>, ApiError> {
+            self.objects.get(group, plural, namespace, name).await
+        }
+
+        async fn list(
+            &self,
+            group: &str,
+            plural: &str,
+            namespace: Option<&str>,
+        ) -> Result<Vec<Arc<Value>>, ApiError> {
+            self.scans.fetch_add(1, Ordering::Relaxed);
+            self.objects.list(group, plural, namespace).await
+        }
+
+        fn revision_of(&self, _: &str, _: &str, _: &str, _: &str) -> Option<u64> {
+            let objects = self.objects.0.lock().expect("no test panicked");
+            objects.first()?.2.str_at("/metadata/resourceVersion").parse().ok()
+        }
+
+        fn changed_at(&self, _: &str, _: &str) -> u64 {
+            0
+        }
+
+        async fn wait_until_fresh(&self) -> Result<(), ApiError> {
+            Ok(())
+        }
+    }
+
+    /// A pod `x/p` on node `a` with the Secrets `s0` to `s99`.
+    fn pod_with_many_secrets() -> Arc<CountedPods> {
+        let volumes: Vec<_> =
+            (0..100).map(|number| json!({"secret": {"secretName": format!("s{number}")}})).collect();
+        let metadata = json!({"name": "p", "namespace": "x", "resourceVersion": "7"});
+        let pod = json!({"metadata": metadata, "spec": {"nodeName": "a", "volumes": volumes}});
+        Arc::new(CountedPods { objects: Objects::of(&[("", "pods", pod)]), scans: AtomicUsize::new(0) })
+    }
+
+    async fn allows(authorizer: &NodeAuthorizer, node: &str, request: &str) -> bool {
+        let user = UserInfo::new(&format!("{PREFIX}{node}"), &[NODES_GROUP]);
+        matches!(authorizer.decide(&user, &info(request)).await, Ok(Verdict::Allow(_)))
+    }
+
+    #[tokio::test]
+    async fn a_pod_with_many_secrets_is_decoded_once() {
+        let pods = pod_with_many_secrets();
+        let authorizer = NodeAuthorizer::new(pods.clone());
+
+        for number in 0..100 {
+            assert!(allows(&authorizer, "a", &format!("watch - x secrets s{number}")).await);
+        }
+
+        assert_eq!(pods.scans.load(Ordering::Relaxed), 1);
+    }
+
+    #[tokio::test]
+    async fn remembered_references_grant_no_more_than_the_pod_does() {
+        let pods = pod_with_many_secrets();
+        let authorizer = NodeAuthorizer::new(pods.clone());
+        assert!(allows(&authorizer, "a", "get - x secrets s0").await);
+
+        assert!(!allows(&authorizer, "b", "get - x secrets s0").await);
+        for request in ["get - y secrets s0", "get - x configmaps s0", "get - x secrets s100"] {
+            assert!(!allows(&authorizer, "a", request).await, "{request}");
+        }
+
+        // Another pod takes its name.
+        let metadata = json!({"name": "p", "namespace": "x", "resourceVersion": "9"});
+        let successor = json!({"metadata": metadata, "spec": {"nodeName": "a"}});
+        pods.objects.0.lock().expect("no test panicked")[0].2 = Arc::new(successor);
+        assert!(!allows(&authorizer, "a", "get - x secrets s0").await);
     }
 
     #[tokio::test]

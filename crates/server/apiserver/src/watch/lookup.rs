@@ -137,6 +137,10 @@ impl Lookup for Cache {
         Some(changed)
     }
 
+    fn revision_of(&self, group: &str, plural: &str, namespace: &str, name: &str) -> Option<u64> {
+        Some(self.by_name(group, plural)?.get(&key(namespace, name))?.revision)
+    }
+
     async fn node_label(&self, node: &str, label: &str) -> Result<Option<String>, ApiError> {
         let Some(nodes) = self.by_name("", "nodes") else { return Ok(None) };
         let node = self.find(&nodes, node).await?;

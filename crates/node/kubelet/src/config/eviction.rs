@@ -115,6 +115,8 @@ pub enum Amount {
     Units(u64),
     /// From 0 to 1.
     Share(f64),
+    /// So many units, but no more than a tenth of the capacity. Only defaults have this form.
+    AtMostTenth(u64),
 }
 
 impl Amount {
@@ -138,6 +140,7 @@ impl Amount {
         match self {
             Self::Units(units) => units,
             Self::Share(share) => (capacity as f64 * share) as u64,
+            Self::AtMostTenth(units) => units.min(capacity / 10),
         }
     }
 }
@@ -147,7 +150,7 @@ impl fmt::Display for Amount {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Share(share) => write!(out, "{}%", share * 100.0),
-            Self::Units(units) => {
+            Self::Units(units) | Self::AtMostTenth(units) => {
                 let units = i64::try_from(*units).unwrap_or(i64::MAX);
                 write!(out, "{}", Quantity::from_units(units, Notation::BinarySi))
             }
@@ -183,7 +186,7 @@ pub struct EvictionFields {
     pub merge_defaults: bool,
     /// `enforceNodeAllocatable` lacks `pods`, so pods are not evicted for using more than is allocatable.
     pub allocatable_unenforced: bool,
-    /// The kubelet is that of `skiff agent`, whose default thresholds for disk space are k3s's.
+    /// The kubelet is that of `skiff agent`, whose default thresholds suit large disks and small machines.
     pub is_in_agent: bool,
 }
 
@@ -221,6 +224,9 @@ const DEFAULT_HARD_THRESHOLDS: [(Signal, &str); 5] = [
 const AGENT_HARD_THRESHOLDS: [(Signal, &str); 2] =
     [(Signal::NodeFsAvailable, "5%"), (Signal::ImageFsAvailable, "5%")];
 
+/// With upstream's 100 MiB, a machine of 128 MiB runs no pod at all, and one of 256 MiB leaves half of its memory unused.
+const AGENT_MEMORY_THRESHOLD: Amount = Amount::AtMostTenth(100 << 20);
+
 impl Default for EvictionSettings {
     fn default() -> Self {
         Self::new(&EvictionFields::default()).expect("the default thresholds are valid")
@@ -233,6 +239,9 @@ impl EvictionSettings {
         let mut reclaim = parse_amounts("evictionMinimumReclaim", &configured.minimum_reclaim)?;
         let mut hard = parse_amounts("evictionHard", configured.hard.as_ref().unwrap_or(&BTreeMap::new()))?;
         if configured.hard.is_none() || configured.merge_defaults {
+            if configured.is_in_agent {
+                hard.entry(Signal::MemoryAvailable).or_insert(AGENT_MEMORY_THRESHOLD);
+            }
             let preferred: &[_] = if configured.is_in_agent { &AGENT_HARD_THRESHOLDS } else { &[] };
             for &(signal, amount) in preferred.iter().chain(&DEFAULT_HARD_THRESHOLDS) {
                 let amount = Amount::parse(amount).expect("a constant");
@@ -371,6 +380,18 @@ mod tests {
             EvictionSettings::default().hard_threshold_reservation(Signal::NodeFsAvailable, 1000),
             100
         );
+    }
+
+    #[test]
+    fn the_agents_default_takes_at_most_a_tenth_of_the_memory() {
+        let reserved_mib = |hard, capacity_mib: u64| {
+            let fields = EvictionFields { hard, is_in_agent: true, ..EvictionFields::default() };
+            let settings = EvictionSettings::new(&fields).expect("sound");
+            settings.hard_threshold_reservation(Signal::MemoryAvailable, capacity_mib << 20) >> 20
+        };
+
+        assert_eq!([90, 500, 1000, 8000].map(|capacity| reserved_mib(None, capacity)), [9, 50, 100, 100]);
+        assert_eq!(reserved_mib(Some(list(&[("memory.available", "100Mi")])), 500), 100);
     }
 
     #[test]

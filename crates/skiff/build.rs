@@ -12,10 +12,4 @@ fn main() {
     // One copy of functions that are the same: every component decodes the same kinds of objects, and each crate brings its
     // own copy of that code.
     println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
-    // Packed, a relocation takes one bit instead of 24 bytes. The loader must know the format, and a static program is
-    // its own loader.
-    let features = var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
-    if features.split(',').any(|feature| feature == "crt-static") {
-        println!("cargo:rustc-link-arg-bins=-Wl,--pack-dyn-relocs=relr");
-    }
 }

@@ -2,7 +2,7 @@
 //! the exit code, whether or not any other Skiff process is running.
 //!
 //! One stays behind for every container, so it is a program of its own, with one thread and no library but `std`.
-//! `build.rs` compiles it. Its working directory is that of its process, and its standard input is a socket to the runtime.
+//! `build.rs` compiles it. It works in the directory of its process, and its standard input is a socket to the runtime.
 
 mod clients;
 mod launch;
@@ -37,6 +37,7 @@ fn main() -> ExitCode {
 }
 
 fn run(options: &Options) -> io::Result<()> {
+    std::env::set_current_dir(&options.directory)?;
     system::become_session_leader_and_subreaper()?;
     let runtime = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let executable = options.receives_executable.then(|| system::receive_descriptor(&runtime)).transpose()?;

@@ -27,6 +27,8 @@ impl Role {
 #[derive(Default)]
 pub struct Options {
     pub role: Role,
+    /// That of the monitored process.
+    pub directory: PathBuf,
     pub log: Option<PathBuf>,
     /// The cgroup file that counts OOM kills.
     pub oom_events: Option<PathBuf>,
@@ -50,6 +52,7 @@ impl Options {
                 Some("sandbox") => options.role = Role::Sandbox,
                 Some("exec") => options.role = Role::Exec,
                 Some("exec-sync") => options.role = Role::ExecSync,
+                Some("--directory") => options.directory = arguments.next().unwrap_or_default().into(),
                 Some("--log") => options.log = arguments.next().map(PathBuf::from),
                 Some("--oom-events") => options.oom_events = arguments.next().map(PathBuf::from),
                 Some("--stdin") => options.stdin = true,

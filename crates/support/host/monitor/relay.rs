@@ -17,6 +17,8 @@ const STREAMS: [Stream; 2] = [Stream::Stdout, Stream::Stderr];
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// They may also write for ever. This many reads empty the largest pipe.
 const MAX_DRAIN_READS: usize = 256;
+/// Enough for a container that logs a line at a time. The buffer grows when a read fills it.
+const INITIAL_BUFFER_BYTES: usize = 1 << 10;
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub struct Relay<'a> {
@@ -48,7 +50,7 @@ impl<'a> Relay<'a> {
             outputs: [Some(process.stdout), Some(process.stderr)],
             discards_output: false,
             log: process.log,
-            buffer: vec![0; MAX_PAYLOAD],
+            buffer: vec![0; INITIAL_BUFFER_BYTES],
         })
     }
 
@@ -183,6 +185,10 @@ impl<'a> Relay<'a> {
         }
         for client in self.clients.connected.iter_mut().filter(|client| client.is_attached) {
             client.send([kind::STDOUT, kind::STDERR][stream as usize], bytes);
+        }
+
+        if bytes.len() == self.buffer.len() {
+            self.buffer.resize(MAX_PAYLOAD, 0);
         }
     }
 

@@ -50,7 +50,9 @@ pub fn spawn_monitor(
     if let Some(path) = std::env::var_os("PATH") {
         command.env("PATH", path);
     }
-    command.args(args).current_dir(directory).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
+    // With `current_dir`, a static binary would fork this whole process instead of using `posix_spawn`.
+    command.arg("--directory").arg(directory);
+    command.args(args).stdin(OwnedFd::from(theirs)).stdout(Stdio::null());
 
     // tokio reaps the child when it exits.
     spawn(&mut command)?;

@@ -51,6 +51,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     let runtime = Arc::new(Runtime {
         node: Node::detect(config.cgroup_driver, config.nonroot_devices)?,
         handlers: Handlers::new(&layout, config.handlers).await?,
+        seccomp_programs: Default::default(),
         images: images.with_mirrors_only(config.mirrors_only),
         network: sandbox_network::Network::new(config.cni_conf_dir, config.cni_bin_dirs),
         stream_server: stream_server::Server::bind(entropy.clone())

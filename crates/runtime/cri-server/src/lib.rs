@@ -6,7 +6,8 @@
 //! - assembly: `daemon`, `service`, `recovery`, `cni_plugin`
 //! - operations: `sandboxes`, `containers`, `lost_records`, `streams`, `stats`, `status`
 //! - shared state: `runtime`, `state`
-//! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`, `named_netns`
+//! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`, `named_netns`,
+//!   `seccomp_programs`
 //! - formats: `records`, `oci_log`, `signals`, `error`
 
 mod cni_plugin;
@@ -25,6 +26,7 @@ mod recovery;
 mod rootfs;
 mod runtime;
 mod sandboxes;
+mod seccomp_programs;
 mod service;
 mod signals;
 mod spec;

@@ -12,12 +12,14 @@ use tokio_util::task::TaskTracker;
 use crate::handlers::Handlers;
 use crate::node::Node;
 use crate::records::{Instance, Layout};
+use crate::seccomp_programs::SeccompPrograms;
 use crate::state::{Container, Sandbox, Table};
 
 pub struct Runtime {
     pub layout: Layout,
     pub node: Node,
     pub handlers: Handlers,
+    pub seccomp_programs: SeccompPrograms,
     pub images: image_store::Store,
     pub network: sandbox_network::Network,
     pub stream_server: stream_server::Server,

@@ -60,17 +60,19 @@ pub async fn run(runtime: Arc<Runtime>, request: RunPodSandboxRequest) -> Result
 }
 
 async fn create(
-    runtime: &Runtime,
+    runtime: &Arc<Runtime>,
     record: &mut SandboxRecord,
     directory: &Path,
     spec: oci_spec::runtime::Spec,
 ) -> Result<()> {
     let id = record.instance.id.clone();
+    let owned_runtime = runtime.clone();
     run_blocking(record, directory, move |record, directory| {
         host::files::create_dir(directory, 0o700)?;
         // First, so that whatever follows can be undone after a crash.
         records::write(directory, record)?;
         spec::write(directory, &spec)?;
+        owned_runtime.seccomp_programs.add_to(directory, &record.instance, &spec)?;
         create_shared_files(record, directory)
     })
     .await?;
@@ -81,8 +83,10 @@ async fn create(
 
     // Before the pause process, whose sysctls may name the interface, and from which gVisor copies its addresses.
     if record.has_own_network() {
-        named_netns::add(&id, directory);
-        let netns = named_netns::path(&id, directory);
+        let netns = offload::in_place(|| {
+            named_netns::add(&id, directory);
+            named_netns::path(&id, directory)
+        });
         let attached = runtime.network.attach(&attachment(record, directory, &netns)).await;
         let ips = attached.with_context(|| format!("failed to setup network for sandbox {id:?}"))?;
         record.ips = ips.iter().map(ToString::to_string).collect();

@@ -1,9 +1,11 @@
 //! A container's cgroup. Its path in the spec is absolute, and ends in `.scope` if systemd is to create it.
 
 use std::ffi::OsStr;
-use std::io;
+use std::fs::File;
+use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use anyhow::{Context, Result, bail};
 use host::cgroup::{Hierarchy, Limits};
@@ -24,8 +26,18 @@ pub(crate) fn is_unified() -> bool {
     Path::new(MOUNT_POINT).join("cgroup.controllers").exists()
 }
 
-/// The root of each hierarchy.
+/// The root of each hierarchy. They are listed once, since this process lives for one start.
 pub(crate) fn hierarchies() -> io::Result<Vec<PathBuf>> {
+    static ROOTS: OnceLock<Vec<PathBuf>> = OnceLock::new();
+
+    if let Some(roots) = ROOTS.get() {
+        return Ok(roots.clone());
+    }
+    let roots = list_hierarchies()?;
+    Ok(ROOTS.get_or_init(|| roots).clone())
+}
+
+fn list_hierarchies() -> io::Result<Vec<PathBuf>> {
     if is_unified() {
         return Ok(vec![MOUNT_POINT.into()]);
     }
@@ -109,7 +121,14 @@ pub(crate) fn join(spec: &Spec, init_pid: i32) -> Result<()> {
 }
 
 fn join_directory(directory: &Path) -> io::Result<()> {
-    std::fs::write(directory.join("cgroup.procs"), "0")
+    // This process has one thread. Moving that alone, as cgroup v1 allows, spares a lock that stops every fork on the host.
+    match File::options().write(true).open(directory.join("tasks")) {
+        Ok(mut tasks) => tasks.write_all(b"0"),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            std::fs::write(directory.join("cgroup.procs"), "0")
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Changes the limits of a running container.

@@ -112,17 +112,15 @@ fn open_namespaces_of(init: Identity, spec: &mut Spec) -> Result<Vec<File>> {
     opened
 }
 
-fn start(spec: Spec, bundle: &Path, flags: &StartFlags, purpose: Purpose) -> Result<()> {
+fn start(mut spec: Spec, bundle: &Path, flags: &StartFlags, purpose: Purpose) -> Result<()> {
     executable::hide_from_containers()?;
     // libcontainer rejects ID-mapped mounts, which `mounts` provides.
-    Validator::validate_spec(spec.clone().set_mounts(None), false)?;
+    let mounts = spec.mounts_mut().take();
+    Validator::validate_spec(&spec, false)?;
+    spec.set_mounts(mounts);
 
     let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let seccomp = match (profile, purpose) {
-        (None, _) => None,
-        (Some(profile), Purpose::Container) => Some(Filter::for_container(profile, bundle)?),
-        (Some(profile), Purpose::Exec { .. }) => Some(Filter::for_exec(profile, bundle)?),
-    };
+    let seccomp = profile.map(|profile| Filter::of_bundle(profile, bundle)).transpose()?;
 
     let launch =
         Launch { id: &flags.id, bundle, console_socket: flags.console_socket.as_deref(), purpose, seccomp };

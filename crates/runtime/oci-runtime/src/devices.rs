@@ -1,21 +1,19 @@
 //! A container's device nodes.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use host::files::descriptor_path;
 use libcontainer::rootfs::utils::default_devices;
 use oci_spec::runtime::{LinuxDevice, LinuxDeviceType};
-use pathrs::{Handle, InodeType};
 use rustix::fs::{FileType, StatVfsMountFlags};
 use rustix::io::Errno;
 use rustix::mount::MountAttrFlags;
 
 use crate::mount_attributes::{attach_to, clone_tree, restrict};
-use crate::mount_points::ContainerRoot;
+use crate::mount_points::{ContainerRoot, NewFile};
 
 const NULL: &str = "/dev/null";
 const PTMX: &str = "/dev/ptmx";
@@ -35,10 +33,10 @@ pub fn create_standard(root: &ContainerRoot) -> Result<()> {
     }
 
     for (path, target) in LINKS {
-        root.create(Path::new(path), &InodeType::Symlink(target.into()))?;
+        root.create(Path::new(path), NewFile::Link { target: Path::new(target) })?;
     }
     if Path::new("/proc/kcore").exists() {
-        root.create(Path::new("/dev/core"), &InodeType::Symlink("/proc/kcore".into()))?;
+        root.create(Path::new("/dev/core"), NewFile::Link { target: Path::new("/proc/kcore") })?;
     }
     Ok(())
 }
@@ -60,17 +58,14 @@ pub fn create(root: &ContainerRoot, device: &LinuxDevice) -> Result<()> {
 }
 
 fn create_node(root: &ContainerRoot, path: &Path, device: &LinuxDevice) -> Result<()> {
-    let closed = Permissions::from_mode(0o000);
     let number = rustix::fs::makedev(device.major().try_into()?, device.minor().try_into()?);
-    let (node, kind) = match device.typ() {
-        LinuxDeviceType::B => (InodeType::BlockDevice(closed, number), FileType::BlockDevice),
-        LinuxDeviceType::C | LinuxDeviceType::U => {
-            (InodeType::CharacterDevice(closed, number), FileType::CharacterDevice)
-        }
-        LinuxDeviceType::P => (InodeType::Fifo(closed), FileType::Fifo),
+    let kind = match device.typ() {
+        LinuxDeviceType::B => FileType::BlockDevice,
+        LinuxDeviceType::C | LinuxDeviceType::U => FileType::CharacterDevice,
+        LinuxDeviceType::P => FileType::Fifo,
         LinuxDeviceType::A => bail!("it has no type"),
     };
-    if !root.create(path, &node)? {
+    if !root.create(path, NewFile::Node { kind, number })? {
         return Ok(());
     }
 
@@ -98,7 +93,7 @@ fn is_null(file: impl AsFd) -> Result<bool> {
 
 /// A real null device. A volume can put anything at /dev/null, which would then show through every mask (CVE-2025-31133).
 pub enum NullDevice {
-    OfContainer(Handle),
+    OfContainer(OwnedFd),
     OfHost,
 }
 

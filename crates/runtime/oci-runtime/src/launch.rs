@@ -25,7 +25,7 @@ use crate::mounts::MountPlan;
 use crate::process::{FinalSteps, MAX_REPORT_BYTES, report};
 use crate::rootfs::Rootfs;
 use crate::seccomp::Filter;
-use crate::{cgroup, namespaces, terminal};
+use crate::{cgroup, detached_root, namespaces, terminal};
 
 const KILLED_MESSAGE: &str = "the process was killed; is the memory limit too low?";
 
@@ -189,6 +189,11 @@ fn set_up_process(
         }
         return wait_for_release(steps);
     };
+
+    if detached_root::is_requested(spec) {
+        detached_root::enter(spec, mounts)?;
+        return wait_for_release(steps);
+    }
 
     let rootfs = Rootfs::mount(spec, mounts)?;
     if let Some(hooks) = spec.hooks() {

@@ -11,6 +11,7 @@ extern crate printing;
 pub mod cgroup;
 mod command;
 mod copy_up;
+mod detached_root;
 mod devices;
 pub mod executable;
 mod launch;
@@ -20,7 +21,8 @@ mod mounts;
 pub mod namespaces;
 mod process;
 mod rootfs;
-mod seccomp;
+pub mod seccomp;
+mod sysctls;
 mod terminal;
 
 pub use command::{SUBCOMMAND, run_if_launcher};

@@ -11,14 +11,14 @@ use host::files::descriptor_path;
 use libcontainer::rootfs::utils::{MountOptionConfig, is_bind, parse_mount};
 use libcontainer::syscall::syscall::create_syscall;
 use oci_spec::runtime::{Linux, Mount, Spec};
-use pathrs::{Handle, InodeType};
 use rustix::fs::CWD;
 use rustix::mount::{MountAttrFlags, MountFlags, MountPropagationFlags, OpenTreeFlags};
 
 use crate::devices::{self, NullDevice};
 use crate::mount_attributes::{Extent, adding, attach_to, clone_tree, restrict, set_attributes};
-use crate::mount_points::{ContainerRoot, check_destination, is_directory};
+use crate::mount_points::{ContainerRoot, NewFile, check_destination, is_directory};
 use crate::mounts::{MountPlan, has_option};
+use crate::sysctls;
 
 /// The options that a bind mount can add to those of its source.
 const BIND_ATTRIBUTES: [(MountFlags, MountAttrFlags); 7] = [
@@ -47,7 +47,7 @@ pub struct Rootfs<'a> {
     propagation: MountPropagationFlags,
     dev: DevDirectory,
     /// Mounts that become read-only at the end, because mount points may still have to be created in them.
-    read_only_later: Vec<Handle>,
+    read_only_later: Vec<OwnedFd>,
 }
 
 impl<'a> Rootfs<'a> {
@@ -82,7 +82,7 @@ impl<'a> Rootfs<'a> {
         rustix::mount::mount_change(descriptor_path(&rootfs.root), MountPropagationFlags::PRIVATE)?;
 
         for link in &plan.cgroup_links {
-            rootfs.root.create(&link.path, &InodeType::Symlink(link.target.clone()))?;
+            rootfs.root.create(&link.path, NewFile::Link { target: &link.target })?;
         }
         rootfs.create_devices()?;
         Ok(rootfs)
@@ -129,13 +129,14 @@ impl<'a> Rootfs<'a> {
     }
 
     /// Returns the root of the new mount.
-    fn bind(&self, source: &Path, path: &Path, flags: MountFlags) -> Result<Handle> {
+    fn bind(&self, source: &Path, path: &Path, flags: MountFlags) -> Result<OwnedFd> {
         // Unlike `O_PATH`, this triggers an automount.
         let source = rustix::mount::open_tree(CWD, source, OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
         let mount_point = self.root.mount_point_for(&source, path)?;
 
         // In one step: a detached copy would miss what the host mounts or unmounts before it is attached.
-        if flags.contains(MountFlags::REC) {
+        // Nothing is mounted below a file, and the search for that would visit every pod's mounts.
+        if flags.contains(MountFlags::REC) && is_directory(&source)? {
             rustix::mount::mount_bind_recursive(descriptor_path(&source), descriptor_path(&mount_point))?;
         } else {
             rustix::mount::mount_bind(descriptor_path(&source), descriptor_path(&mount_point))?;
@@ -183,9 +184,7 @@ impl<'a> Rootfs<'a> {
         if matches!(self.root.find(&directory), Ok(None)) {
             self.root.ensure_directory(&directory).context("invalid working directory")?;
         }
-        for (name, value) in self.linux.sysctl().iter().flatten() {
-            self.set_sysctl(name, value).with_context(|| format!("failed to set the sysctl {name:?}"))?;
-        }
+        sysctls::set_all(self.linux, |file| self.root.open(&Path::new("/proc").join(file)))?;
 
         for mount in &self.read_only_later {
             restrict(mount, MountAttrFlags::MOUNT_ATTR_RDONLY)?;
@@ -210,12 +209,7 @@ impl<'a> Rootfs<'a> {
         Ok(())
     }
 
-    fn set_sysctl(&self, name: &str, value: &str) -> Result<()> {
-        let file = self.root.open(Path::new(&format!("/proc/sys/{}", name.replace('.', "/"))))?;
-        Ok(std::fs::write(descriptor_path(&file), value)?)
-    }
-
-    fn find(&self, path: &str) -> Result<Option<Handle>> {
+    fn find(&self, path: &str) -> Result<Option<OwnedFd>> {
         self.root.find(&self.root.follow_links(Path::new(path))?)
     }
 
@@ -247,7 +241,7 @@ fn bind_root(path: &Path, propagation: MountPropagationFlags) -> Result<Containe
 }
 
 /// Applies the options that extend to submounts.
-fn apply_to_tree(mount: &Handle, options: &MountOptionConfig) -> Result<()> {
+fn apply_to_tree(mount: &OwnedFd, options: &MountOptionConfig) -> Result<()> {
     for flags in &options.propagation_flags {
         let flags = MountPropagationFlags::from_bits_retain(flags.bits().try_into()?);
         rustix::mount::mount_change(descriptor_path(mount), flags)?;

@@ -1,6 +1,6 @@
 //! Compiles a seccomp profile so that it means what it does in runc, and loads it.
 //!
-//! Compiling costs more than all the rest of an exec, so a container's program is kept in its bundle for its execs.
+//! Compiling costs more than all the rest of a start, so the bundle comes with the program.
 
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _};
@@ -17,10 +17,10 @@ use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 
 /// The compiled profile in a bundle, as the kernel takes it.
-const PROGRAM_FILE: &str = "seccomp.bpf";
+pub const PROGRAM_FILE: &str = "seccomp.bpf";
 
 /// A profile that is ready to be loaded.
-pub struct Filter {
+pub(crate) struct Filter {
     program: Vec<u8>,
     flags: u32,
     /// The highest system call that the profile names, if later ones must fail with ENOSYS.
@@ -28,22 +28,11 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Compiles the profile of a new container, and keeps the result in its bundle.
-    pub fn for_container(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
-        let program = compile(profile).context("invalid seccomp profile")?;
-
-        // No exec can see a partial file: the container does not start unless it is complete.
-        std::fs::write(bundle.join(PROGRAM_FILE), &program).context("failed to keep the seccomp program")?;
-        Ok(Filter::new(profile, program))
-    }
-
-    /// The filter of the running container that has this profile and bundle.
-    pub fn for_exec(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
+    /// The filter of the container that has this profile and bundle.
+    pub fn of_bundle(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
         let program = match std::fs::read(bundle.join(PROGRAM_FILE)) {
-            // Skiff 0.2.0 has started the container.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                compile(profile).context("invalid seccomp profile")?
-            }
+            // An earlier release has created the container.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => compile(profile)?,
             read => read.context("failed to read the container's seccomp program")?,
         };
         Ok(Filter::new(profile, program))
@@ -97,7 +86,12 @@ fn known_syscalls(rule: &LinuxSyscall) -> impl Iterator<Item = ScmpSyscall> {
     rule.names().iter().filter_map(|name| ScmpSyscall::from_name(name).ok())
 }
 
-fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
+/// The contents of [`PROGRAM_FILE`] for a profile.
+pub fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
+    export(&add_rules(profile).context("invalid seccomp profile")?)
+}
+
+fn add_rules(profile: &LinuxSeccomp) -> Result<ScmpFilterContext> {
     let default_action = action(profile.default_action(), profile.default_errno_ret())?;
     let mut context = ScmpFilterContext::new(default_action)?;
     for architecture in profile.architectures().iter().flatten() {
@@ -112,7 +106,10 @@ fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
                 .with_context(|| format!("the rule for {:?}", rule.names().join(", ")))?;
         }
     }
+    Ok(context)
+}
 
+fn export(context: &ScmpFilterContext) -> Result<Vec<u8>> {
     // libseccomp before 2.6 exports only to a file.
     let mut file = File::from(rustix::fs::memfd_create("seccomp", MemfdFlags::CLOEXEC)?);
     context.export_bpf(&file)?;
@@ -188,11 +185,12 @@ mod tests {
         let profile = profile(json!([deny_personality(&[8])]));
         let bundle = tempfile::tempdir().unwrap();
 
-        let compiled = Filter::for_exec(&profile, bundle.path()).unwrap().program;
-        assert_eq!(Filter::for_container(&profile, bundle.path()).unwrap().program, compiled);
+        let compiled = Filter::of_bundle(&profile, bundle.path()).unwrap().program;
+        assert_eq!(compile(&profile).unwrap(), compiled);
 
         // With the file, the profile is not compiled again.
-        assert_eq!(Filter::for_exec(&self::profile(json!([])), bundle.path()).unwrap().program, compiled);
+        std::fs::write(bundle.path().join(PROGRAM_FILE), &compiled).unwrap();
+        assert_eq!(Filter::of_bundle(&self::profile(json!([])), bundle.path()).unwrap().program, compiled);
     }
 
     #[test]
@@ -228,6 +226,6 @@ mod tests {
         let error =
             compile(&profile(json!([{"names": ["mount"], "action": "SCMP_ACT_NOTIFY"}]))).unwrap_err();
 
-        assert!(error.to_string().contains("needs a RuntimeClass"), "{error}");
+        assert!(format!("{error:#}").contains("needs a RuntimeClass"), "{error:#}");
     }
 }

@@ -131,6 +131,7 @@ impl Bundle {
         })?;
         let process = spec.process().as_ref().context("the spec has no process")?;
         spec::write(directory, &spec)?;
+        runtime.seccomp_programs.add_to(directory, &record.instance, &spec)?;
 
         record.config.stop_signal = signals::effective(record.config.stop_signal, &image.config.stop_signal)?;
         record.config.envs = Vec::new();

@@ -53,11 +53,25 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
     let linux = linux_mut(&mut spec);
     linux.set_sysctl(Some(sysctls(node, record))).set_resources(Some(resources::build(node, &limits)?));
     devices::deny_all(linux);
-    // Compiling a filter is the largest cost of a start. It matters only if the pod's containers can trace this process.
+
+    // A filter and a mount namespace are costly, and matter only if the pod's containers can trace this process.
     if namespaces.pid() != NamespaceMode::Container {
         linux.set_seccomp(Some(seccomp::default_profile(&Default::default())?));
+    } else if record.instance.program.is_none() && record.user_namespace().is_none() {
+        remove_mount_namespace(&mut spec);
     }
     Ok(spec)
+}
+
+/// The built-in OCI runtime then confines the process to a read-only root with nothing mounted in it.
+fn remove_mount_namespace(spec: &mut Spec) {
+    spec.set_mounts(None);
+    let linux = linux_mut(spec);
+    linux.set_masked_paths(None).set_readonly_paths(None);
+    linux
+        .namespaces_mut()
+        .get_or_insert_default()
+        .retain(|namespace| namespace.typ() != LinuxNamespaceType::Mount);
 }
 
 /// [`PAUSE_USER`], or the highest mapped ID if the user namespace does not reach that far.

@@ -2,6 +2,7 @@
 
 use cri::messages::*;
 
+use crate::lifecycle::processes_named;
 use crate::node::{Node, Pod, directory, isolated, shell, strings};
 
 #[test]
@@ -69,6 +70,47 @@ fn a_container_reaches_neither_the_binary_nor_its_descriptors() {
             let error = node.start_container(&sandbox, &pod).await.unwrap_err().to_string();
             assert!(error.contains("stat /proc/self/fd"), "{error}");
         }
+    });
+}
+
+#[test]
+fn a_sandbox_without_a_mount_namespace_leads_nowhere_on_the_host() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let mut pod = Pod::running("sleep 600");
+        pod.sysctls.insert("kernel.shm_rmid_forced".to_owned(), "1".to_owned());
+        let started = node.start_pod(&pod).await.unwrap();
+        let pause = format!("/proc/{}", processes_named("/pause")[0].pid);
+
+        // A pod with `hostPID` can take these paths.
+        assert_eq!(
+            shell(&format!("readlink {pause}/ns/mnt")).await,
+            shell("readlink /proc/self/ns/mnt").await
+        );
+        for path in ["root", "root/..", "cwd/../.."] {
+            assert_eq!(shell(&format!("ls {pause}/{path}/")).await, "dev\npause\nproc\nsys\n", "{path}");
+        }
+        for write in [format!("touch {pause}/root/new"), format!("chmod 666 {pause}/fd/0")] {
+            let error = shell(&format!("! {write} 2>&1")).await;
+            assert!(error.contains("Read-only file system"), "{write}: {error}");
+        }
+
+        let sysctl = "cat /proc/sys/kernel/shm_rmid_forced";
+        assert_eq!(node.exec(&started.container, sysctl).await, "1\n");
+        assert_eq!(shell(sysctl).await, "0\n");
+    });
+}
+
+#[test]
+fn a_sandbox_that_its_containers_can_see_has_a_mount_namespace() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let mut pod = Pod::running("sleep 600");
+        pod.namespaces.set_pid(NamespaceMode::Pod);
+        node.start_pod(&pod).await.unwrap();
+
+        let of_pause = shell(&format!("readlink /proc/{}/ns/mnt", processes_named("/pause")[0].pid)).await;
+        assert_ne!(of_pause, shell("readlink /proc/self/ns/mnt").await);
     });
 }
 

@@ -86,15 +86,17 @@ impl Hierarchy {
 
     /// Creates the cgroup and its parents if needed, and sets its limits. `group` is absolute: `/kubepods/...`.
     pub fn apply(&self, group: &str, limits: &Limits) -> io::Result<()> {
-        match self {
-            Self::V1(controllers) => {
-                for root in controllers.values() {
-                    offload::fs::create_dir_all(cgroup_directory(root, group)?)?;
+        offload::in_place(|| {
+            match self {
+                Self::V1(controllers) => {
+                    for root in controllers.values() {
+                        offload::fs::create_dir_all(cgroup_directory(root, group)?)?;
+                    }
                 }
+                Self::V2(root) => create_v2(root, &cgroup_directory(root, group)?)?,
             }
-            Self::V2(root) => create_v2(root, &cgroup_directory(root, group)?)?,
-        }
-        self.set_limits(group, limits)
+            self.set_limits(group, limits)
+        })
     }
 
     /// Moves this process to a cgroup, which is created if needed.

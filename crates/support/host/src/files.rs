@@ -45,8 +45,10 @@ fn temporary_path(path: &Path) -> io::Result<PathBuf> {
 
 /// Creates a directory and its parents; the last one gets exactly this mode.
 pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
-    fs::create_dir_all_with_mode(path, mode)?;
-    fs::set_permissions(path, Permissions::from_mode(mode))
+    offload::in_place(|| {
+        fs::create_dir_all_with_mode(path, mode)?;
+        fs::set_permissions(path, Permissions::from_mode(mode))
+    })
 }
 
 /// Like [`create_dir`], but an existing directory keeps its mode, and missing parents get 0755.
@@ -83,7 +85,14 @@ pub fn project(
     for path in files.keys() {
         check_relative(path)?;
     }
+    offload::in_place(|| update_generation(directory, files, generation))
+}
 
+fn update_generation(
+    directory: &Path,
+    files: &BTreeMap<String, ProjectedFile>,
+    generation: &str,
+) -> io::Result<bool> {
     let old = fs::read_link(directory.join(CURRENT)).ok();
     if let Some(old) = &old
         && generation_matches(&directory.join(old), files)?

@@ -40,6 +40,10 @@ pub struct NameServer {
 impl ResolvConf {
     /// Reads a file of at most 64 KiB.
     pub fn read(path: &Path) -> io::Result<Self> {
+        offload::in_place(|| Self::read_blocking(path))
+    }
+
+    fn read_blocking(path: &Path) -> io::Result<Self> {
         // Opening a FIFO would block. /dev/null is a common way to inherit nothing.
         if !offload::fs::metadata(path)?.is_file()
             && offload::fs::canonicalize(path)? != Path::new("/dev/null")

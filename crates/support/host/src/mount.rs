@@ -133,9 +133,14 @@ pub fn unmount_under(mounts: &dyn Mounts, directory: &Path) -> io::Result<()> {
 /// created concurrently, cannot lead outside `root`. Missing directories are created.
 pub fn bind_beneath(mounts: &dyn Mounts, root: &Path, relative: &Path, mount_point: &Path) -> io::Result<()> {
     let target = crate::files::open_beneath(root, relative)?;
-    if mounts.under(mount_point)?.iter().any(|at| at == mount_point) {
-        mounts.unmount(mount_point)?;
+
+    // Trying is cheaper than reading the mount table, which grows with every subPath. These errors mean that nothing is mounted.
+    if let Err(error) = mounts.unmount(mount_point)
+        && !matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotFound)
+    {
+        return Err(error);
     }
+
     crate::files::create_mount_point(&target, mount_point)?;
     mounts.bind(&crate::files::descriptor_path(&target), mount_point)
 }

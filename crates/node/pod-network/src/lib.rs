@@ -37,6 +37,8 @@ use wireguard::{KEY_ANNOTATION, Tunnel};
 
 /// Changes within this interval are applied together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Changes in the kernel are looked at no more often. Most are pods that come and go, and each look lists all their links.
+const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 const SYNC_BACKOFF: Backoff = Backoff::from_millis(500, 5000);
 
 /// The pod network's configuration.
@@ -141,10 +143,14 @@ pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<
             SyncOutcome::Retry => Some(Instant::now() + backoff.next_delay()),
         };
 
+        let changed_in_kernel = async {
+            tokio::time::sleep(MIN_REPAIR_INTERVAL).await;
+            monitor.changed().await
+        };
         tokio::select! {
             () = context.shutdown.cancelled() => return Ok(()),
             () = changed.notified() => {}
-            seen = monitor.changed() => seen?,
+            seen = changed_in_kernel => seen?,
             () = sleep_until_deadline(retry) => {}
         }
         tokio::time::sleep(BATCH_INTERVAL).await;

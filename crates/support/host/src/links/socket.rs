@@ -31,6 +31,9 @@ const IP_FAMILIES: [AddressFamily; 2] = [AddressFamily::Inet, AddressFamily::Ine
 /// Size of `struct ifinfomsg`.
 const LINK_HEADER_BYTES: usize = 16;
 const IFLA_LINKINFO: u16 = 18;
+const IFLA_INFO_KIND: u16 = 1;
+/// `IFLA_ADDRESS`, `IFLA_IFNAME`, `IFLA_MTU`, `IFLA_LINK`, `IFLA_MASTER` and `IFLA_IFALIAS`.
+const USED_LINK_ATTRIBUTES: [u16; 6] = [1, 3, 4, 5, 10, 20];
 const IFLA_INFO_SLAVE_DATA: u16 = 5;
 const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
@@ -267,7 +270,15 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
     };
 
     for attribute in NlasIterator::new(&body[LINK_HEADER_BYTES..]) {
-        match LinkAttribute::parse_with_param(&attribute?, header.interface_family) {
+        // Each pod has a link with a kilobyte of statistics and settings, which take long to decode.
+        let attribute = attribute?;
+        let is_vxlan_info = attribute.kind() == IFLA_LINKINFO
+            && netlink::find_attribute(attribute.value(), IFLA_INFO_KIND) == Some(b"vxlan\0");
+        if !is_vxlan_info && !USED_LINK_ATTRIBUTES.contains(&attribute.kind()) {
+            continue;
+        }
+
+        match LinkAttribute::parse_with_param(&attribute, header.interface_family) {
             Ok(LinkAttribute::IfName(name)) => link.name = name,
             Ok(LinkAttribute::IfAlias(alias)) => link.alias = alias,
             Ok(LinkAttribute::Controller(index)) => link.master = Some(index),

@@ -15,6 +15,7 @@ use tonic::Request;
 use tonic::client::Grpc;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::{Channel, Endpoint, Uri};
+use transport::cork::Corked;
 use transport::stream::Stream;
 
 use crate::codec::{self, BytesCodec};
@@ -206,7 +207,7 @@ async fn connect(socket: PathBuf, tcp: Option<String>) -> std::io::Result<TokioI
         Some(address) => Box::new(timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await??),
         None => Box::new(connect_unix(&socket).await?),
     };
-    Ok(TokioIo::new(stream))
+    Ok(TokioIo::new(Box::new(Corked::new(stream))))
 }
 
 async fn connect_unix(socket: &Path) -> std::io::Result<UnixStream> {

@@ -17,6 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::Grpc;
 use transport::accept::ConnectionLimit;
+use transport::cork::Corked;
 
 use crate::authority::with_valid_authority;
 use crate::codec::{self, BytesCodec};
@@ -134,7 +135,7 @@ async fn serve_connection(stream: UnixStream, service: Arc<Service>) {
     // Many calls time out together on a busy node. By default, hyper takes that for an attack and fails all the others.
     builder.max_pending_accept_reset_streams(MAX_CALLS as usize);
 
-    let stream = Box::new(with_valid_authority(stream));
+    let stream = Box::new(Corked::new(with_valid_authority(stream)));
     if let Err(error) = http_connection::serve_http2(stream, &builder, handler).await {
         tracing::debug!(%error, "gRPC connection failed");
     }

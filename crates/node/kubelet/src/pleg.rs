@@ -153,9 +153,9 @@ async fn relist_until_error(
         };
         let next = pending_exits.next_relist_delay().unwrap_or(interval).min(interval);
         tokio::select! {
-            changed = next_event(&mut events) => match changed {
+            changed = next_urgent_event(&mut events) => match changed {
                 Some(RuntimeEvent::Exited(id)) => pending_exits.add(id),
-                Some(RuntimeEvent::Other) => {}
+                Some(RuntimeEvent::Started | RuntimeEvent::Other) => {}
                 None => {
                     events = None;
                     subscribe_at = Instant::now() + resubscribe.next_delay();
@@ -173,11 +173,18 @@ async fn relist_until_error(
     }
 }
 
-async fn next_event(events: &mut Option<mpsc::Receiver<RuntimeEvent>>) -> Option<RuntimeEvent> {
-    match events {
-        Some(events) => events.recv().await,
-        None => std::future::pending().await,
+/// Returns a start only after [`RELIST_INTERVAL`], and any other event at once. A worker observes its own starts, unless their
+/// request has timed out, and a relist for each would cost the square of the number of pods.
+async fn next_urgent_event(events: &mut Option<mpsc::Receiver<RuntimeEvent>>) -> Option<RuntimeEvent> {
+    let Some(events) = events else { return std::future::pending().await };
+    let mut event = events.recv().await;
+
+    let deadline = Instant::now() + RELIST_INTERVAL;
+    while event == Some(RuntimeEvent::Started) {
+        let Ok(next) = tokio::time::timeout_at(deadline, events.recv()).await else { break };
+        event = next;
     }
+    event
 }
 
 /// Exits that events reported and that the lists do not show yet.
@@ -247,6 +254,26 @@ mod tests {
     use cri::messages::ContainerState::{self, ContainerCreated, ContainerExited, ContainerRunning};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn starts_share_one_relist_but_delay_no_exit() {
+        let (sender, receiver) = mpsc::channel(8);
+        let mut events = Some(receiver);
+        let began = Instant::now();
+
+        for event in [RuntimeEvent::Started, RuntimeEvent::Started, RuntimeEvent::Exited("c".to_owned())] {
+            sender.send(event).await.unwrap();
+        }
+        assert_eq!(next_urgent_event(&mut events).await, Some(RuntimeEvent::Exited("c".to_owned())));
+        assert_eq!(began.elapsed(), Duration::ZERO);
+
+        for _ in 0..3 {
+            sender.send(RuntimeEvent::Started).await.unwrap();
+        }
+        assert_eq!(next_urgent_event(&mut events).await, Some(RuntimeEvent::Started));
+        assert_eq!(began.elapsed(), RELIST_INTERVAL);
+        assert!(events.unwrap().is_empty());
+    }
 
     #[tokio::test]
     async fn an_exit_is_relisted_until_it_is_visible() {

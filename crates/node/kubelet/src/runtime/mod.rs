@@ -43,6 +43,8 @@ const EVENT_BUFFER: usize = 64;
 pub enum RuntimeEvent {
     /// This container or sandbox exited, which the runtime's lists may show a little later.
     Exited(String),
+    /// A container or sandbox was created or started, as a rule at the request of its pod's worker.
+    Started,
     /// Another change, which the lists already show.
     Other,
 }
@@ -322,7 +324,14 @@ impl Runtime for cri::Client {
                 let client = self.clone();
                 let stream =
                     fail_if_rejected(async move { client.get_container_events().await }.boxed()).await?;
-                forward_events(tasks, stop, stream, sender, |_| Some(RuntimeEvent::Other));
+                forward_events(tasks, stop, stream, sender, |event| match event.container_event_type() {
+                    ContainerEventType::ContainerCreatedEvent | ContainerEventType::ContainerStartedEvent => {
+                        Some(RuntimeEvent::Started)
+                    }
+                    ContainerEventType::ContainerStoppedEvent | ContainerEventType::ContainerDeletedEvent => {
+                        Some(RuntimeEvent::Other)
+                    }
+                });
             }
             Err(error) => return Err(error),
         }

@@ -50,7 +50,7 @@ pub struct AddressingFlags {
     /// CIDRs of Service cluster IPs, one per IP family; defaults to 10.43.0.0/16 for IPv4 and fd00:43::/112 for IPv6
     #[arg(long, value_delimiter = ',', value_parser = cidr_parser("--service-cidr"))]
     service_cidr: Vec<Range>,
-    /// IP addresses of the cluster DNS, one per IP family; defaults to the tenth address of each Service CIDR
+    /// IP addresses of the cluster DNS, one per IP family; defaults to 10.43.0.10 if a Service CIDR contains it, and else to that CIDR's tenth address
     #[arg(long, value_delimiter = ',')]
     cluster_dns: Vec<IpAddr>,
 }

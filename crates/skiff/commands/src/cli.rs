@@ -126,7 +126,7 @@ pub enum Command {
     Certificate(rotation::command::CertificateFlags),
     /// Show and rotate the key that encrypts Secrets
     SecretsEncrypt(rotation::command::SecretsEncryptFlags),
-    /// List and remove the etcd members of a cluster with several servers
+    /// List, remove and upgrade the etcd members of a cluster with several servers
     Etcd(managed_etcd::command::EtcdFlags),
     /// Save, list, verify and restore snapshots of the cluster
     #[command(visible_alias = "etcd-snapshot")]

@@ -311,47 +311,38 @@ power_cut() {
   systemctl poweroff
 }
 
+# small-machine.sh drives these two stages from outside, so that no client takes the machine's memory.
 small_machine() {
-  local deployments=/apis/apps/v1/namespaces/default/deployments daemons pod
-  local progress='.status | "\(.observedGeneration) \(.replicas) \(.updatedReplicas) \(.availableReplicas)"'
-  connect_network
-  step "install"
+  printf '[Match]\nDriver=virtio_net\n[Network]\nAddress=%s/24\nGateway=192.0.2.1\n' $address >/etc/systemd/network/lan0.network
+  networkctl reload
+  eventually ip route get 198.51.100.1
+  echo "without Skiff: $(memory_figures)"
+
   dpkg --install /test/skiff_*.deb >/dev/null
   install -D --target-directory $data/agent/images /test/busybox.tar
+  install -D /dev/stdin /etc/skiff/registries.yaml <<<'mirrors: {registry.example: {endpoint: ["http://192.0.2.1:5000"]}}'
+  sync
+  report_memory_forever &
   skiff install server
-  eventually pgrep --full '^/usr/bin/skiff runtime'
-  daemons=$(daemon_pids)
+  echo "credentials $(tar --create --gzip --directory $data server/tls/{ca,admin}.pem | base64 --wrap 0)"
+  wait
+}
 
-  step "run ten pods"
-  create $deployments '
-    metadata: {name: web}
-    spec:
-      replicas: 10
-      selector: {matchLabels: {app: web}}
-      template:
-        metadata: {labels: {app: web}}
-        spec:
-          terminationGracePeriodSeconds: 1
-          containers: [{name: web, image: "skiff.local/busybox:1.35", command: [httpd, -f, -h, /etc], readinessProbe: {tcpSocket: {port: 80}}}]'
-  create /api/v1/namespaces/default/services $'metadata: {name: web}\nspec: {selector: {app: web}, ports: [{port: 80}]}'
-  eventually prints "1 10 10 10" field $deployments/web "$progress"
+small_machine_again() {
+  echo "init has finished at $(cut --delimiter . --fields 1 /proc/uptime) s"
+  report_memory_forever
+}
 
-  step "roll them out again"
-  api $deployments/web --request PATCH --header 'Content-Type: application/merge-patch+json' \
-    --data '{"spec": {"template": {"metadata": {"labels": {"version": "2"}}}}}' >/dev/null
-  eventually prints "2 10 10 10" field $deployments/web "$progress"
-  eventually prints 10 field $pods '.items | length'
+memory_figures() {
+  awk '/^(MemTotal|MemAvailable|AnonPages|SUnreclaim):/ { printf "%s %d MiB, ", $1, $2 / 1024 }
+    /^(pgmajfault|oom_kill) / { printf "%s: %d, ", $1, $2 }' /proc/meminfo /proc/vmstat
+}
 
-  step "a pod reaches the Service by name, and nothing was evicted, killed or restarted"
-  pod=$(pgrep --oldest --exact httpd)
-  nsenter --target "$pod" --net --mount --root /bin/wget -q -O /dev/null http://web/hosts
-  prints "" field /api/v1/events '.items[].reason | select(test("Evict|NodeNotReady|BackOff|Insufficient"))'
-  prints "oom_kill 0" grep oom_kill /proc/vmstat
-  prints "$daemons" daemon_pids
-  grep --extended-regexp 'MemTotal|MemAvailable' /proc/meminfo
-
-  pass
-  systemctl poweroff --force --force
+report_memory_forever() {
+  while :; do
+    echo "memory: $(memory_figures)daemons: $(daemon_pids | xargs)"
+    sleep 20
+  done
 }
 
 "$STAGE"

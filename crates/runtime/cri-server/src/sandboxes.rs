@@ -72,7 +72,7 @@ async fn create(
         // First, so that whatever follows can be undone after a crash.
         records::write(directory, record)?;
         spec::write(directory, &spec)?;
-        owned_runtime.seccomp_programs.add_to(directory, &record.instance, &spec)?;
+        owned_runtime.seccomp_programs.add_to(directory, &spec, &record.instance, &owned_runtime.handlers)?;
         create_shared_files(record, directory)
     })
     .await?;

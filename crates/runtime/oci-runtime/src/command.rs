@@ -9,11 +9,11 @@ use clap::Parser;
 use host::process::Identity;
 use libcontainer::container::{ContainerStatus, State};
 use libcontainer::validator::Validator;
-use oci_spec::runtime::Spec;
+use oci_spec::runtime::{LinuxSeccomp, Spec};
 
 use crate::launch::{Launch, Purpose};
-use crate::seccomp::Filter;
-use crate::{INIT_FILE, SPEC_FILE, cgroup, executable, namespaces};
+use crate::seccomp::{self, Filter};
+use crate::{INIT_FILE, SECCOMP_FILE, SPEC_FILE, cgroup, executable, namespaces};
 
 /// The first argument with which Skiff's binary is the OCI runtime.
 pub const SUBCOMMAND: &str = "oci-runtime";
@@ -47,6 +47,8 @@ enum Command {
     Delete { id: String },
     /// Creates the user and network namespaces that the spec names by path.
     CreateNamespaces { id: String },
+    /// Adds the program of its seccomp profile to the bundle.
+    CompileSeccomp { id: String },
 }
 
 #[derive(clap::Args)]
@@ -101,6 +103,11 @@ fn run(flags: Flags) -> Result<()> {
         }
         Command::CreateNamespaces { id } => namespaces::create_user_and_network(&spec)
             .with_context(|| format!("failed to create the user namespace of sandbox {id}")),
+        Command::CompileSeccomp { id } => {
+            let profile = seccomp_profile(&spec).with_context(|| format!("{id} has no seccomp profile"))?;
+            std::fs::write(bundle.join(SECCOMP_FILE), seccomp::compile(profile)?)
+                .context("failed to write the seccomp program")
+        }
     }
 }
 
@@ -119,8 +126,7 @@ fn start(mut spec: Spec, bundle: &Path, flags: &StartFlags, purpose: Purpose) ->
     Validator::validate_spec(&spec, false)?;
     spec.set_mounts(mounts);
 
-    let profile = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
-    let seccomp = profile.map(|profile| Filter::of_bundle(profile, bundle)).transpose()?;
+    let seccomp = seccomp_profile(&spec).map(|profile| Filter::of_bundle(profile, bundle)).transpose()?;
 
     let launch =
         Launch { id: &flags.id, bundle, console_socket: flags.console_socket.as_deref(), purpose, seccomp };
@@ -131,6 +137,10 @@ fn start(mut spec: Spec, bundle: &Path, flags: &StartFlags, purpose: Purpose) ->
             Purpose::Exec { .. } => Ok(()),
         }
     })
+}
+
+fn seccomp_profile(spec: &Spec) -> Option<&LinuxSeccomp> {
+    spec.linux().as_ref()?.seccomp().as_ref()
 }
 
 fn read(path: &Path) -> Result<Vec<u8>> {

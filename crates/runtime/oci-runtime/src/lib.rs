@@ -21,7 +21,7 @@ mod mounts;
 pub mod namespaces;
 mod process;
 mod rootfs;
-pub mod seccomp;
+mod seccomp;
 mod sysctls;
 mod terminal;
 
@@ -31,3 +31,5 @@ pub use command::{SUBCOMMAND, run_if_launcher};
 pub const SPEC_FILE: &str = "config.json";
 /// Identifies the container's first process, in the bundle.
 pub const INIT_FILE: &str = "init";
+/// The compiled seccomp profile in a bundle, as the kernel takes it.
+pub const SECCOMP_FILE: &str = "seccomp.bpf";

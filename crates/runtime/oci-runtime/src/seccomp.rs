@@ -16,11 +16,10 @@ use oci_spec::runtime::{
 use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 
-/// The compiled profile in a bundle, as the kernel takes it.
-pub const PROGRAM_FILE: &str = "seccomp.bpf";
+use crate::SECCOMP_FILE;
 
 /// A profile that is ready to be loaded.
-pub(crate) struct Filter {
+pub struct Filter {
     program: Vec<u8>,
     flags: u32,
     /// The highest system call that the profile names, if later ones must fail with ENOSYS.
@@ -30,7 +29,7 @@ pub(crate) struct Filter {
 impl Filter {
     /// The filter of the container that has this profile and bundle.
     pub fn of_bundle(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
-        let program = match std::fs::read(bundle.join(PROGRAM_FILE)) {
+        let program = match std::fs::read(bundle.join(SECCOMP_FILE)) {
             // An earlier release has created the container.
             Err(error) if error.kind() == io::ErrorKind::NotFound => compile(profile)?,
             read => read.context("failed to read the container's seccomp program")?,
@@ -86,7 +85,7 @@ fn known_syscalls(rule: &LinuxSyscall) -> impl Iterator<Item = ScmpSyscall> {
     rule.names().iter().filter_map(|name| ScmpSyscall::from_name(name).ok())
 }
 
-/// The contents of [`PROGRAM_FILE`] for a profile.
+/// The contents of [`SECCOMP_FILE`] for a profile.
 pub fn compile(profile: &LinuxSeccomp) -> Result<Vec<u8>> {
     export(&add_rules(profile).context("invalid seccomp profile")?)
 }
@@ -189,7 +188,7 @@ mod tests {
         assert_eq!(compile(&profile).unwrap(), compiled);
 
         // With the file, the profile is not compiled again.
-        std::fs::write(bundle.path().join(PROGRAM_FILE), &compiled).unwrap();
+        std::fs::write(bundle.path().join(SECCOMP_FILE), &compiled).unwrap();
         assert_eq!(Filter::of_bundle(&self::profile(json!([])), bundle.path()).unwrap().program, compiled);
     }
 

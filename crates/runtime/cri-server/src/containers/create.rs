@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerEventType, CreateContainerRequest, CreateContainerResponse, Mount};
-use image_store::AcquiredImage;
+use image_store::{AcquiredImage, Layers};
 use offload::fs::File;
 use small_code::SpawnBoxed;
 
@@ -48,11 +48,13 @@ pub async fn create(
 
     let bundle = Bundle { runtime: runtime.clone(), sandbox: sandbox.clone(), app_armor_profile };
     let created = blocking(move || bundle.create_or_remove(record)).await;
-    let container = created.inspect_err(|_| {
+    let (record, layers) = created.inspect_err(|_| {
         runtime.containers.remove(&id);
         runtime.watchers.spawn_boxed(verify_image(runtime.images.clone(), image));
     })?;
 
+    // The originals are in the heap of a blocking thread, which would stay in memory for their sake.
+    let container = Container::new(record.clone(), runtime.layout.containers().join(&id), layers.clone());
     runtime.containers.insert(&id, container.record.name(), Arc::new(container));
     runtime.publish(sandbox.id(), &id, ContainerEventType::ContainerCreatedEvent);
     Ok(CreateContainerResponse { container_id: id })
@@ -83,7 +85,7 @@ struct Bundle {
 }
 
 impl Bundle {
-    fn create_or_remove(&self, record: ContainerRecord) -> Result<Container> {
+    fn create_or_remove(&self, record: ContainerRecord) -> Result<(ContainerRecord, Layers)> {
         let directory = self.runtime.layout.containers().join(&record.instance.id);
         host::files::create_dir(&directory, 0o700)?;
         self.create(record, &directory).inspect_err(|_| {
@@ -93,7 +95,7 @@ impl Bundle {
         })
     }
 
-    fn create(&self, mut record: ContainerRecord, directory: &Path) -> Result<Container> {
+    fn create(&self, mut record: ContainerRecord, directory: &Path) -> Result<(ContainerRecord, Layers)> {
         let Self { runtime, sandbox, .. } = self;
         let pause = sandbox.running_pause()?;
         let image = self.acquire(record.config.image.as_ref().map_or("", |image| &image.image))?;
@@ -131,7 +133,7 @@ impl Bundle {
         })?;
         let process = spec.process().as_ref().context("the spec has no process")?;
         spec::write(directory, &spec)?;
-        runtime.seccomp_programs.add_to(directory, &record.instance, &spec)?;
+        runtime.seccomp_programs.add_to(directory, &spec, &record.instance, &runtime.handlers)?;
 
         record.config.stop_signal = signals::effective(record.config.stop_signal, &image.config.stop_signal)?;
         record.config.envs = Vec::new();
@@ -146,7 +148,7 @@ impl Bundle {
         // The record comes last: after a crash, recovery removes a directory that has none.
         records::write(directory, &record)?;
         let layers = runtime.images.retain_layers(&record.layers);
-        Ok(Container::new(record, directory.to_owned(), layers))
+        Ok((record, layers))
     }
 
     fn acquire(&self, image: &str) -> Result<AcquiredImage> {

@@ -26,7 +26,16 @@ pub async fn create(
     let sandbox = runtime.sandboxes.get(&request.pod_sandbox_id)?;
     let _operation = sandbox.operation.read().await;
 
-    let log_directory = &request.sandbox_config.as_ref().unwrap_or(&sandbox.record.config).log_directory;
+    // The request's, as in containerd: a pod becomes privileged when it gets a privileged ephemeral container.
+    let sandbox_config = request.sandbox_config.as_ref().unwrap_or(&sandbox.record.config);
+    let sandbox_context = sandbox_config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
+    ensure!(
+        sandbox_context.is_some_and(|context| context.privileged)
+            || !spec::security_context(&config).privileged,
+        "no privileged container allowed in sandbox"
+    );
+
+    let log_directory = &sandbox_config.log_directory;
     config.log_path = if log_directory.is_empty() || config.log_path.is_empty() {
         String::new()
     } else {

@@ -19,8 +19,6 @@ pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
     let Inputs { node, sandbox, container, .. } = inputs;
     let config = &container.config;
     let context = super::security_context(config);
-    let is_sandbox_privileged = sandbox.security_context().is_some_and(|context| context.privileged);
-    ensure!(is_sandbox_privileged || !context.privileged, "no privileged container allowed in sandbox");
     super::refuse_selinux_labels(node, context.selinux_options.as_ref())?;
 
     let requested = config.linux.as_ref().and_then(|linux| linux.resources.clone()).unwrap_or_default();

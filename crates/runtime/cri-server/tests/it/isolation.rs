@@ -191,6 +191,22 @@ fn a_resize_takes_effect_and_opens_no_device() {
 }
 
 #[test]
+fn a_privileged_container_can_be_added_to_an_ordinary_pod() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let mut pod = Pod::running("sleep 600");
+        let sandbox = node.start_pod(&pod).await.unwrap().sandbox;
+
+        // As for `kubectl debug --profile sysadmin`.
+        pod.context.privileged = true;
+        let debugger = node.start_container(&sandbox, &pod).await.unwrap();
+
+        let output = node.exec(&debugger, "mount -t tmpfs t /etc && echo mounted").await;
+        assert_eq!(output, "mounted\n");
+    });
+}
+
+#[test]
 fn settings_that_cannot_take_effect_are_refused() {
     isolated(async {
         let node = Node::builtin().await;

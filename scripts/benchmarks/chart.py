@@ -11,18 +11,19 @@ class Bar(NamedTuple):
     part: str
     figure: str
     side: str = "skiff"
+    upstream: str = "stock"
 
 
 BARS = [
+    Bar("Whole machine: CPU per pod started", "machine", "whole node: CPU per pod start", "all", "stock-all"),
+    Bar("Whole machine: memory without pods", "machine", "whole node: idle memory", "all", "stock-all"),
+    Bar("Whole machine: memory with 110 pods", "machine", "whole node: memory at rest", "all", "stock-all"),
+    Bar("Whole machine: CPU when idle", "idle", "cpu"),
     Bar("Control plane: CPU per pod rolled", "fleet", "fleet: roll-cpu"),
     Bar("Control plane: CPU per pod deployed", "fleet", "fleet: deploy-cpu"),
     Bar("Control plane: memory with 1,000 pods", "fleet", "fleet: peak-memory"),
     Bar("Custom resources: CPU", "operators", "operators, synthetic CRDs: total-cpu"),
     Bar("Custom resources: memory", "operators", "operators, synthetic CRDs: peak-memory"),
-    Bar("Node: CPU per pod started", "node", "whole node: CPU per pod start", "builtin"),
-    Bar("Node: memory with 110 pods", "node", "whole node: memory at rest", "builtin"),
-    Bar("Node: CPU with 110 pods at rest", "node", "whole node: CPU at rest", "builtin"),
-    Bar("Idle machine: CPU", "idle", "cpu"),
 ]
 
 LABEL_WIDTH = 280
@@ -39,7 +40,7 @@ def share_of_stock(directory: Path, bar: Bar) -> float:
     for row in rows:
         if row[0].startswith(f"{bar.figure} ["):
             cells = dict(zip(sides, row))
-            return float(cells[bar.side].split()[0]) / float(cells["stock"].split()[0])
+            return float(cells[bar.side].split()[0]) / float(cells[bar.upstream].split()[0])
     raise SystemExit(f"chart: {bar.part}.txt has no figure {bar.figure!r}")
 
 
@@ -64,7 +65,7 @@ def print_chart(directory: Path) -> None:
     # The page may be dark.
     print(f'<rect width="{width}" height="{height}" fill="#fff"/>')
     print(f'<text x="{LABEL_WIDTH}" y="{BAR_HEIGHT}" fill="#1c63b7" font-weight="bold">Skiff</text>')
-    print(f'<text x="{LABEL_WIDTH + STOCK_WIDTH}" y="{BAR_HEIGHT}" text-anchor="end">Upstream Kubernetes: the whole bar</text>')
+    print(f'<text x="{LABEL_WIDTH + STOCK_WIDTH}" y="{BAR_HEIGHT}" text-anchor="end">Upstream Kubernetes 1.34: the whole bar</text>')
 
     for row, bar in enumerate(BARS, start=1):
         print(draw_bar(row * ROW_HEIGHT + 4, bar.label, share_of_stock(directory, bar)))

@@ -95,3 +95,12 @@ stop_skiff() {
   inside pkill --full '^[^ ]+ dns-daemon --data-dir' || [ $? = 1 ]
   inside nft flush ruleset
 }
+
+# Runs a whole stock cluster in place of a Skiff server on containerd. The script must have `k`, its kubectl.
+replace_skiff_with_stock() { # replace_skiff_with_stock LEADER-ELECT
+  stop_skiff
+  start_etcd 1
+  start_stock_control_plane "$data/server" "$1"
+  k create clusterrolebinding proxies --clusterrole system:node-proxier --group system:nodes >/dev/null
+  start_stock_node
+}

@@ -51,6 +51,8 @@ stop_machine() {
   # By its name and not by its folder, which somebody may have removed.
   if pid=$(pgrep --full --oldest "^bash -c .*skiff-machine-$machine\$"); then
     kill -9 "$pid"
+    # nsenter stops itself with its child, and the namespace does not end until it has reaped that.
+    pkill -CONT --full "^nsenter --target $pid " || true
     wait_for 20 "the machine's processes to end" gone "$pid"
   fi
   find /sys/fs/cgroup -depth -type d -path "*/skiff-$machine*" -exec rmdir {} + 2>/dev/null || true

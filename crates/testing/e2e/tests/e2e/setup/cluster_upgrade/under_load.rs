@@ -1,4 +1,5 @@
-//! Three servers and an agent are upgraded one by one, while clients use the API, a Service and DNS.
+//! Three servers and an agent are upgraded one by one, while clients use the API, a Service and DNS. Each node has a
+//! local volume with data.
 //!
 //! `make release-test` names the previous release in `SKIFF_PREVIOUS_BINARY`. Without it, the old binary is the one under test with
 //! another version number.
@@ -40,35 +41,38 @@ fn the_mixed_cluster_works_at_every_step() {
     let network = start_network("upgrade-under-load");
     let hosts = install_old_cluster(&network);
     deploy_web_servers(&network, "web");
+    let checksums = NODES.map(|node| start_volume_user(&network, node, node));
     start_clients(&network);
     let containers = list_containers(&network);
 
     for (step, node) in NODES.into_iter().enumerate() {
-        // The DNS server of 0.3.0 is part of its agent, so it pauses on the machine that is upgraded.
-        let failed_lookups_elsewhere = || {
-            let others = NODES.iter().filter(|other| **other != node);
-            others.map(|other| count_in_log(&network, other, "lookup failed")).sum::<usize>()
-        };
-        let failed_before = failed_lookups_elsewhere();
-
         let skipped: Vec<String> = NODES[step + 1..].iter().map(|later| format!("--skip {later}")).collect();
         let output = shell(&network, &format!("skiff upgrade --cluster {}", skipped.join(" ")));
         assert_shows(&output, &format!("[1/1]…{node}: ready"));
         hosts[step].wait_for_binary(&binary().to_string_lossy());
 
         check_that_the_cluster_works(&network, &format!("after-{node}"));
-        assert_eq!(failed_lookups_elsewhere(), failed_before, "while {node} was upgraded");
         assert_eq!(list_containers(&network), containers);
+
+        // The new kubelet mounts a volume that the old one created. The agent gets a new volume from any mix of versions.
+        network.kubectl(&format!("delete pod {node}"));
+        assert_eq!(start_volume_user(&network, node, node), checksums[step], "on {node}");
+        start_volume_user(&network, &format!("after-{node}"), "worker-1");
+    }
+
+    for server in &hosts[..3] {
+        assert!(
+            !server.machine.data().join("server/programs/etcd").exists(),
+            "a member has left Debian's etcd 3.4"
+        );
     }
 
     for node in NODES {
         let [requests, failed_requests, lookups, failed_lookups] =
             ["request ok", "request failed", "lookup ok", "lookup failed"]
                 .map(|line| count_in_log(&network, node, line));
-        println!(
-            "{node}: {requests} requests and {lookups} lookups succeeded; {failed_lookups} lookups failed"
-        );
-        assert_eq!(failed_requests, 0, "on {node}");
+        println!("{node}: {requests} requests and {lookups} lookups succeeded");
+        assert_eq!((failed_requests, failed_lookups), (0, 0), "on {node}");
         assert!(requests > 0 && lookups > 0, "on {node}");
     }
     every_write_is_stored(&network);
@@ -123,6 +127,30 @@ fn deploy_web_servers(network: &Cluster, name: &str) {
         let request = format!("exec {} -- wget -q -O - http://{name}/hostname", pod_on(network, name, node));
         until(120, &request, || network.try_kubectl(&request).is_ok());
     }
+}
+
+/// Starts a pod with a PVC of the same name, which it fills if it is empty. Returns the checksum of the data.
+fn start_volume_user(network: &Cluster, name: &str, node: &str) -> String {
+    let claim = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "2Mi"}}},
+    });
+    let container = json!({
+        "name": "main", "image": "skiff.local/busybox:1.35", "command": ["sleep", "9999"],
+        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+    });
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+        "spec": {
+            "nodeSelector": {"kubernetes.io/hostname": node}, "terminationGracePeriodSeconds": 1, "containers": [container],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
+        },
+    });
+    network.apply(&format!("{claim}\n{pod}"));
+    network.kubectl(&format!("wait pod/{name} --for=condition=Ready --timeout=180s"));
+
+    let fill = "[ -e /data/file ] || busybox head -c 1000000 /dev/urandom >/data/file";
+    network.kubectl(&format!("exec {name} -- sh -ec '{fill}; busybox sha256sum /data/file'"))
 }
 
 fn check_that_the_cluster_works(network: &Cluster, name: &str) {

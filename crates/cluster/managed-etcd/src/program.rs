@@ -260,3 +260,16 @@ impl Programs {
         Ok(Program { path: std::path::absolute(own)?, version: staged.version })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_own_copy_of_format_1_is_found_with_its_image() {
+        let data_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/own-copy-1");
+        let programs = Programs { files: MemberFiles::new(&data_dir), sources: None };
+
+        assert_eq!(programs.own_image().expect("read").as_deref(), Some("registry.k8s.io/etcd:3.6.8-0"));
+    }
+}

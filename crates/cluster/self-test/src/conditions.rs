@@ -113,6 +113,19 @@ mod tests {
     }
 
     #[test]
+    fn a_failure_from_before_an_upgrade_stands_until_a_test_passes() {
+        let fixture = include_str!("../../../testing/e2e/fixtures/node-state/node-f59f7a7e.json");
+        let node: Node = serde_json::from_str(fixture).expect("a Node");
+        let stored = node.status.and_then(|status| status.conditions).expect("conditions");
+        let changes = |outcome| plan_changes(&stored, Some(&report(PODS_CANNOT_START, outcome)), &[], NOW);
+
+        let removals: Vec<_> =
+            stored.iter().map(|old| json!({"type": old.type_, "$patch": "delete"})).collect();
+        assert!(!changes(Outcome::Postponed).contains(&removals[0]));
+        assert_eq!(changes(Outcome::Passed), removals);
+    }
+
+    #[test]
     fn a_finding_comes_and_goes_whatever_the_test_says() {
         let findings = [Finding::new(PROCESS_PROBLEM, "ProcessKeepsFailing", "DNS keeps failing", "Wait.")];
         for outcome in [Outcome::Passed, Outcome::Postponed] {

@@ -85,3 +85,17 @@ impl Attempts<'_> {
             && self.context.shutdown.run_until_cancelled(self.backoff.wait()).await.is_some()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Otherwise, the sandbox of a test that an upgrade has interrupted would stay forever.
+    #[test]
+    fn a_sandbox_of_format_1_is_recognised() {
+        let fixture = include_str!("../../../testing/e2e/fixtures/node-state/self-test-sandbox.json");
+        let sandbox: serde_json::Value = serde_json::from_str(fixture).expect("JSON");
+
+        assert_eq!(sandbox["labels"], serde_json::json!(test_labels()));
+    }
+}

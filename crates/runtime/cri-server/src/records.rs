@@ -258,6 +258,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_stored_checksum_is_verified_and_the_spare_copy_takes_over() {
+        const INTACT: &[u8] = include_bytes!("../../../testing/e2e/fixtures/node-state/runtime-record");
+        let root = tempfile::tempdir().expect("a directory");
+        let layout = Layout::new(root.path().to_owned());
+        let directory = root.path().join("b1ca3736f17ae0fb6dd4589131bb09ad9a165fb60d417703ee10b872fc2adc22");
+        std::fs::create_dir(&directory).expect("a directory");
+
+        // Still valid protobuf, so only the checksum can tell.
+        let mut changed = INTACT.to_vec();
+        changed[INTACT.windows(4).position(|bytes| bytes == b"main").expect("the name")] = b'r';
+        std::fs::write(directory.join(RECORD_FILE), changed).expect("written");
+        std::fs::write(directory.join(".record.spare"), INTACT).expect("written");
+
+        let record: ContainerRecord = read(&layout, &directory).expect("mended").expect("a record");
+        assert_eq!(record.config.metadata.expect("metadata").name, "main");
+        assert_eq!(record.image_name, "skiff.local/busybox:1.35");
+    }
+
+    #[test]
     fn a_newer_record_is_refused_and_not_replaced_by_its_copy() {
         let root = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(root.path().to_owned());

@@ -3,6 +3,7 @@
 mod affinity;
 mod resources;
 mod status;
+mod stored_names;
 mod taints;
 
 use k8s_openapi::api::core::v1::{Node, Pod};

@@ -61,3 +61,16 @@ pub async fn update(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_finalizer_is_that_of_format_1() {
+        let fixture = include_str!("../../../../testing/e2e/fixtures/volumes/tracked-volume.json");
+        let volume: PersistentVolume = serde_json::from_str(fixture).unwrap();
+
+        assert!(volume.metadata.finalizers.unwrap().iter().any(|finalizer| finalizer == FINALIZER));
+    }
+}

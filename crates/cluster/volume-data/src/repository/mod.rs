@@ -203,6 +203,17 @@ mod tests {
     }
 
     #[test]
+    fn a_secret_of_format_1_has_the_key_and_the_location() {
+        let fixture = include_str!("../../../../testing/e2e/fixtures/volumes/key-secret.json");
+        let Secret { metadata, data, .. } = serde_json::from_str(fixture).unwrap();
+
+        assert_eq!(metadata.namespace.as_deref(), Some(SECRET_NAMESPACE));
+        assert_eq!(metadata.name.as_deref(), Some(SECRET));
+        assert_eq!(annotation(&metadata, USED_LOCATION), Some("/mnt/backup"));
+        assert_eq!(data.unwrap()[SECRET_FIELD].0, b"key");
+    }
+
+    #[test]
     fn a_lost_repository_and_that_of_another_key_are_refused() {
         let root = tempfile::tempdir().unwrap();
         let directory = root.path().join("backup");

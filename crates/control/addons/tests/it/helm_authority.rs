@@ -359,3 +359,24 @@ async fn a_team_cannot_make_the_controller_read_any_amount() {
     cluster.create("ann", CHARTS, confined(chart("own", json!({})))).await;
     cluster.reports(CHARTS, "own", "exceed 4 MiB").await;
 }
+
+#[tokio::test]
+async fn the_marks_on_records_of_format_1_keep_their_meaning() {
+    let fixture = include_str!("../../../../testing/e2e/fixtures/helm-records-f59f7a7e.json");
+    let [interrupted, of_ann]: [Value; 2] = serde_json::from_str(fixture).expect("two records");
+    let cluster = Cluster::new().await;
+    let _server = cluster.start_helm(false).await;
+    cluster.create("admin", SECRETS, interrupted.clone()).await;
+    cluster.create("admin", SECRETS, of_ann).await;
+
+    // Only the chart's own attempt is repeated. Another's would be waited for.
+    let job = cluster.start_job(json!({"targetNamespace": "default"})).await;
+    let chart_id = meta::label(&interrupted, "skiff.dev/installed-by").expect("a label");
+    assert_eq!(
+        pod_spec(&job)["containers"][0]["args"][2],
+        format!("--labels=skiff.dev/revision=1,skiff.dev/installed-by={chart_id}")
+    );
+
+    cluster.create("admin", SYSTEM_CHARTS, chart("own", json!({"targetNamespace": "default"}))).await;
+    cluster.reports(SYSTEM_CHARTS, "own", "recorded by \"ann\"").await;
+}

@@ -2,6 +2,7 @@
 //! names within and outside.
 
 mod custom;
+mod earlier_daemon;
 mod forgery;
 mod names;
 mod upstreams;

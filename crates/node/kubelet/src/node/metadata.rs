@@ -87,7 +87,9 @@ mod tests {
 
     #[test]
     fn the_label_of_nvidias_runtime_goes_with_the_runtime() {
-        let stored = json!({"labels": {"kubernetes.io/os": "linux", NVIDIA_RUNTIME_LABEL: "true"}});
+        let fixture = include_str!("../../../../testing/e2e/fixtures/node-state/node.json");
+        let node: serde_json::Value = serde_json::from_str(fixture).expect("JSON");
+        let stored = json!({"labels": node["metadata"]["labels"]});
         let stored: ObjectMeta = serde_json::from_value(stored).expect("metadata");
         let mut config = Config::new("n", "/d");
         assert_eq!(

@@ -102,6 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_cgroup_of_the_self_test_is_that_of_format_1() {
+        let fixture = include_str!("../../../../testing/e2e/fixtures/node-state/self-test-sandbox.json");
+        let sandbox: serde_json::Value = serde_json::from_str(fixture).expect("JSON");
+
+        assert_eq!(sandbox["cgroupParent"], PodCgroupNames::new("/", Driver::Cgroupfs).self_test());
+    }
+
+    #[test]
     fn the_cgroup_driver_of_the_runtime_wins() {
         let groups = PodCgroupNames::new("/", Driver::Cgroupfs);
         let other = groups.clone();

@@ -32,7 +32,8 @@ fn a_container_with_a_limited_volume_cannot_change_file_attributes() {
             let mut pod = Pod::running("syscalls >/first; touch /done; sleep 600");
             pod.context.seccomp = profile;
             if is_fixed {
-                let key = host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
+                // Spelt out, since it is stored with containers that outlive an upgrade.
+                let key = "skiff.dev/fixed-file-attributes";
                 pod.container.annotations.insert(key.to_owned(), "true".to_owned());
             }
 

@@ -189,3 +189,22 @@ fn format_1_stays_readable_and_later_formats_are_refused() {
         assert_fails(Store::open(Path::new("store"), None).map(drop), "has format 2");
     });
 }
+
+/// If a checksum were computed differently, an upgrade would take every layer for damaged.
+#[test]
+fn stored_checksums_and_spare_copies_stay_valid() {
+    isolated(async {
+        let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/format-1-with-checksums.tar.gz");
+        for (damage, is_kept) in [
+            ("true", true),
+            ("sed -i s/sha256:4/sha256:5/ store/layers/2.json", true),
+            ("echo changed >store/layers/2/zeros-first", false),
+        ] {
+            shell(&format!("rm -rf store; tar -xf '{fixture}'; {damage}")).await;
+            let store = open_store();
+
+            store.verify_layers(store.acquire("skiff.local/a:1").unwrap().layers).await;
+            assert_eq!(store.acquire("skiff.local/a:1").is_ok(), is_kept, "{damage}");
+        }
+    });
+}

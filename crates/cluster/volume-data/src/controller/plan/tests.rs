@@ -187,6 +187,9 @@ fn the_annotations_of_a_claim_of_format_1_are_read() {
 
     let request = Request::decode(annotation(&claim.metadata, REQUEST).unwrap()).unwrap();
     assert_eq!((request.action, request.to.as_deref(), request.force), (Action::Restore, Some("b"), true));
+
+    assert_eq!(max_pause(&claim).unwrap(), Duration::from_mins(2));
+    assert_eq!(annotation(&claim.metadata, BACKUP), Some("false"));
 }
 
 #[test]

@@ -6,6 +6,8 @@ use cri::messages::*;
 use super::*;
 
 const RUNNING_NODE: &str = include_str!("../../../../../testing/e2e/fixtures/node-state/running-pods.json");
+const RUNNING_NODE_OF_0_4: &str =
+    include_str!("../../../../../testing/e2e/fixtures/node-state/running-pods-f59f7a7e.json");
 
 fn string_map(value: &Value) -> StringMap {
     serde_json::from_value(value.clone()).expect("a map of strings")
@@ -48,7 +50,19 @@ async fn restore_sandbox(runtime: &FakeRuntime, sandbox: &Value) -> Vec<(String,
 
 #[tokio::test(start_paused = true)]
 async fn an_upgraded_kubelet_touches_no_sandbox_and_no_container() {
-    let recorded: Value = serde_json::from_str(RUNNING_NODE).expect("JSON");
+    assert_is_taken_over(RUNNING_NODE).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn containers_of_a_pod_with_pod_level_resources_keep_running() {
+    assert_is_taken_over(RUNNING_NODE_OF_0_4).await;
+
+    // A later resize needs the pod's limits as they were when the container was created.
+    assert!(RUNNING_NODE_OF_0_4.contains(&format!("\"{}\"", crate::podspec::POD_RESOURCES_ANNOTATION)));
+}
+
+async fn assert_is_taken_over(fixture: &str) {
+    let recorded: Value = serde_json::from_str(fixture).expect("JSON");
     let node = Node::idle();
     let mut pods = recorded["pods"].to_string();
     for sandbox in items(&recorded["sandboxes"]) {

@@ -129,6 +129,7 @@ fn released_commands_and_flags_still_exist() {
         include_str!("../../../fixtures/format-1/commands.txt"),
         include_str!("../../../fixtures/commands-b6b25c32.txt"),
         include_str!("../../../fixtures/commands-7dafe7fc.txt"),
+        include_str!("../../../fixtures/commands-f59f7a7e.txt"),
     ];
     for line in releases.into_iter().flat_map(str::lines) {
         let (command, flag) = line.split_once(": ").unwrap();

@@ -18,6 +18,7 @@ pub mod ownership;
 pub mod package;
 pub mod procedures;
 pub mod refusals;
+mod released_machine;
 mod self_test;
 pub mod server_args;
 pub mod service;

@@ -111,6 +111,32 @@ fn a_new_binary_updates_a_released_unit_and_reports_to_systemd() {
 }
 
 #[test]
+fn a_new_binary_rewrites_only_its_blocks_in_a_released_unit() {
+    let cluster = machine_with_systemctl("unit-blocks");
+    cluster.inside(&format!(
+        "ln -s {} /usr/local/bin/skiff; tar -xzf crates/testing/e2e/fixtures/machine-f59f7a7e.tar.gz -C / etc/systemd",
+        binary().display()
+    ));
+    let read_unit = || cluster.inside(&format!("cat {UNITS}/skiff-server.service"));
+    let released = read_unit();
+
+    let data = cluster.data().display().to_string();
+    let socket = cluster.state().join("notify");
+    let _systemd = UnixDatagram::bind(&socket).expect("a socket");
+    cluster.inside(&format!(
+        "SKIFF_DATA_DIR={data} NOTIFY_SOCKET={} systemctl restart skiff-server.service",
+        socket.display()
+    ));
+
+    until(60, "the unit names the data directory", || read_unit().contains(&data));
+    let without_blocks = |unit: &str| -> Vec<String> {
+        let parts = unit.split("# Skiff rewrites this block.");
+        parts.map(|part| part.rsplit("# End of Skiff's block.").next().unwrap_or(part).to_owned()).collect()
+    };
+    assert_eq!(without_blocks(&read_unit()), without_blocks(&released));
+}
+
+#[test]
 fn installing_an_agent_says_whether_it_has_joined() {
     let cluster = machine_with_systemctl("install-agent");
     let install = |token: &str| {

@@ -57,6 +57,11 @@ fn a_cluster_of_format_3_starts_whole() {
     start_released_cluster("7dafe7fc");
 }
 
+#[test]
+fn a_cluster_from_before_checksums_and_tracked_volumes_starts_whole() {
+    start_released_cluster("f59f7a7e");
+}
+
 fn start_released_cluster(commit: &str) {
     let laptop = Cluster::machine(&format!("laptop-{commit}"), Form::Server);
     let fixture = format!("crates/testing/e2e/fixtures/local-cluster-{commit}.tar.gz");

@@ -1,6 +1,6 @@
 //! Generates `differences.md` and `feature-gates.md` in `docs/reference` from the tables, and fails if a committed page is stale.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use field_support::gates::{self, FeatureGate, Stage};
 use field_support::table::{API, CONFIG, FieldTable, Support};
@@ -38,8 +38,9 @@ fn page() -> String {
         .replace("{config}", &field_rows(&CONFIG))
 }
 
+/// Gates of which the same is said share a row.
 fn gate_rows(include: impl Fn(&FeatureGate) -> bool) -> String {
-    let mut text = "| Gate | Default | Skiff | Test, limit or reason |\n|---|---|---|---|".to_owned();
+    let mut names_by_cells: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for gate in gates::all().filter(include) {
         let default = if gate.stage == Stage::Removed { String::new() } else { gate.is_default.to_string() };
         let (state, detail) = match (gate.enabled, gate.test) {
@@ -50,9 +51,14 @@ fn gate_rows(include: impl Fn(&FeatureGate) -> bool) -> String {
             (None, _) => ("no meaning", gate.reason().to_owned()),
         };
         let mark = if gate.accepts_either { " †" } else { "" };
-        text += &format!("\n| {} | {default} | {state}{mark} | {detail} |", gate.name);
+        let cells = format!("{default} | {state}{mark} | {detail}");
+        names_by_cells.entry(cells).or_default().push(gate.name.to_owned());
     }
-    text
+
+    let rows: BTreeSet<String> =
+        names_by_cells.iter().map(|(cells, names)| format!("\n| {} | {cells} |", names.join(", "))).collect();
+    "| Gates | Default | Skiff | Test, limit or reason |\n|---|---|---|---|".to_owned()
+        + &String::from_iter(rows)
 }
 
 fn assert_current(name: &str, page: &str) {

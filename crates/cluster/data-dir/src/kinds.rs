@@ -208,7 +208,7 @@ pub const KINDS: &[Kind] = {
             ByOwner,
             "agent/pulled-images.json agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
              agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/cni/bin/* agent/pods/*/containers/** \
-             agent/pods/*/host-paths/** agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
+             agent/pods/*/host-paths/** agent/pods/*/interrupted-* agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
              agent/programs/** agent/volume-work/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
         ),
         agent(

@@ -323,6 +323,10 @@ fn a_node_mends_its_files_and_refuses_a_damaged_key() {
     machine.start();
     machine.assert_works("damage to all files");
     assert_eq!(cluster.container_process("app"), container);
+
+    // A stop leaves further files, which must have a kind too.
+    machine.stop();
+    assert!(files_by_pattern(&cluster.data()).contains_key("agent/pods/*/interrupted-*"));
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Looks for damaged files before a start, by the table of [`kinds`](crate::kinds). It sets aside those that can be rebuilt, and
+//! Looks for damaged files before a start, by the table of [`kinds`]. It sets aside those that can be rebuilt, and
 //! refuses the precious ones.
 
 use std::io::ErrorKind;

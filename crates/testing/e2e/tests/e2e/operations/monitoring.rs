@@ -110,7 +110,6 @@ const EXPECTED: &[&str] = &[
     r#"prober_probe_total{pod="writer",result="successful"} > 0"#,
     // kube-proxy.
     r#"kubeproxy_sync_proxy_rules_duration_seconds_count{ip_family="IPv4"} > 1"#,
-    r#"kubeproxy_network_programming_duration_seconds_bucket{le="300"} >= 1"#,
 ];
 
 #[test]
@@ -138,6 +137,12 @@ fn prometheus_discovers_all_components_and_sees_what_happened() {
     for expression in EXPECTED {
         until(90, expression, || query(&cluster, expression).is_some_and(|series| !series.is_empty()));
     }
+
+    // Trigger times are whole seconds, so all of the workload's changes may have looked like one from before kube-proxy's start.
+    cluster.kubectl("expose pod writer --name later --port 80");
+    let programmed = r#"kubeproxy_network_programming_duration_seconds_bucket{le="300"} >= 1"#;
+    until(90, programmed, || query(&cluster, programmed).is_some_and(|series| !series.is_empty()));
+
     further_pages_are_served(&cluster);
 }
 

@@ -69,8 +69,6 @@ impl Report<'_> {
         match gates::check(name, enabled) {
             Ok(None) => {}
             Ok(Some(warning)) => self.warnings.push(format!("featureGates: {warning}")),
-            // Released versions started with any gate set to false.
-            Err(problem) if !enabled => self.warn_ignored(path, &problem.to_string()),
             Err(problem) => self.refuse(path, &problem.to_string()),
         }
     }

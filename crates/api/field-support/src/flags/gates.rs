@@ -11,7 +11,6 @@ pub enum Stage {
     Beta,
     Ga,
     Deprecated,
-    Removed,
 }
 
 /// One of upstream's feature gates.
@@ -25,8 +24,6 @@ pub struct FeatureGate {
     pub is_default: bool,
     /// The value that describes Skiff, or `None` if the gate has no meaning here.
     pub enabled: Option<bool>,
-    /// Whether a released Skiff accepted the other value, which therefore must not prevent a start.
-    pub accepts_either: bool,
     /// The test function or scenario file that covers it.
     pub test: Option<&'static str>,
     /// The limits of an implemented feature, or else the reason for its state. It may be empty.
@@ -42,10 +39,9 @@ impl FeatureGate {
             "beta" => Stage::Beta,
             "GA" => Stage::Ga,
             "deprecated" => Stage::Deprecated,
-            "removed" => Stage::Removed,
             _ => return None,
         };
-        let enabled = match state.trim_end_matches('*') {
+        let enabled = match *state {
             "on" => Some(true),
             "off" => Some(false),
             "internal" => None,
@@ -55,9 +51,8 @@ impl FeatureGate {
         Some(FeatureGate {
             name: record.class,
             stage,
-            is_default: stage != Stage::Removed && default.parse().ok()?,
+            is_default: default.parse().ok()?,
             enabled,
-            accepts_either: state.ends_with('*'),
             test: test.first().copied(),
             note: record.reason,
         })
@@ -85,7 +80,7 @@ pub fn all() -> impl Iterator<Item = FeatureGate> {
 #[derive(Debug, thiserror::Error)]
 pub enum GateError {
     /// No gate has this name.
-    #[error("unrecognized feature gate {0:?}: it is misspelled, removed, or newer than Skiff's list")]
+    #[error("unrecognized feature gate {0:?}: Kubernetes 1.37 has none of that name; correct or remove it")]
     Unknown(String),
     /// The value contradicts Skiff's behaviour.
     #[error("{}={enabled} is not supported: {}", .gate.name, .gate.reason())]
@@ -107,7 +102,7 @@ pub fn check(name: &str, enabled: bool) -> Result<Option<String>, GateError> {
         None => Ok(Some(format!("{name} has no effect: {}", gate.reason()))),
         Some(fixed) if fixed == enabled => Ok(None),
         // Upstream's default asks for nothing: a cluster without the flag would be the same.
-        Some(_) if gate.accepts_either || (enabled && gate.is_default) => {
+        Some(_) if enabled && gate.is_default => {
             Ok(Some(format!("{name}={enabled} has no effect: {}", gate.reason())))
         }
         Some(_) => Err(GateError::Unsupported { gate, enabled }),

@@ -65,7 +65,7 @@ fn an_empty_list_does_not_fall_back_to_its_default() {
 #[test]
 fn what_skiff_does_anyway_passes_silently() {
     let line = "--workers 5.0 --period=60s --profiling=0 --audit-path= --logging-format text --feature-gates= \
-                --feature-gates=kube:SidecarContainers=false --feature-gates SidecarContainers=true,";
+                --feature-gates=kube:ImageVolume=false --feature-gates ImageVolume=true,";
     assert_eq!(run(line).expect("valid").1.warnings, [""; 0]);
     let warnings = run("--gc --workers 6").expect("valid").1.warnings;
     assert_eq!(warnings, ["--gc has no effect: it tunes Go", "--workers has no effect: it tunes Go"]);
@@ -83,8 +83,9 @@ fn errors_name_every_flag_and_no_value() {
         ("--port=", "invalid value '' for '--port"),
         ("--v=-1", "--v: must be a number"),
         ("--weather", "unexpected argument '--weather'"),
-        ("--feature-gates=SidecarContainers", "--feature-gates: \"SidecarContainers\" is not NAME=true"),
-        ("--feature-gates=SidecarContainers=false", "SidecarContainers=false is not supported"),
+        ("--feature-gates=ImageVolume", "--feature-gates: \"ImageVolume\" is not NAME=true"),
+        ("--feature-gates=ImageVolume=false", "ImageVolume=false is not supported"),
+        ("--feature-gates=SidecarContainers=true", "unrecognized feature gate \"SidecarContainers\""),
         ("--feature-gates=CSIVolumeHealth=true", "CSIVolumeHealth=true is not supported"),
         ("--feature-gates=Weather=true", "unrecognized feature gate \"Weather\""),
     ] {

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use field_support::config;
 use field_support::gates::{self, Stage};
+use serde_json::json;
 
 /// The GA gates that are about Windows, or about how upstream's programs work inside.
 const WITHOUT_MEANING: [&str; 8] = [
@@ -58,19 +60,23 @@ fn every_implemented_feature_names_a_test_that_exists() {
     let mut tests = BTreeSet::new();
     collect_tests(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), &mut tests);
 
-    let implemented = gates::all().filter(|gate| gate.enabled == Some(true) && gate.stage != Stage::Removed);
+    let implemented = gates::all().filter(|gate| gate.enabled == Some(true));
     let untested = implemented.filter(|gate| gate.test.is_none_or(|test| !tests.contains(test)));
     assert_eq!(untested.map(|gate| gate.name).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
-fn settings_that_a_release_accepted_pass_and_warn_if_they_have_no_effect() {
-    for setting in include_str!("../released_gates.txt").split_whitespace() {
-        let (name, value) = setting.split_once('=').expect(setting);
-        let enabled = value.parse().expect(setting);
-        let warning = gates::check(name, enabled).expect(setting);
+fn unknown_gates_and_values_against_skiffs_behaviour_are_refused() {
+    for (name, enabled, message) in [
+        ("SidecarContainers", true, "Kubernetes 1.37 has none of that name"),
+        ("MemoryManager", false, "Kubernetes 1.37 has none of that name"),
+        ("KubeletTracing", false, "this feature cannot be disabled"),
+    ] {
+        let error = gates::check(name, enabled).expect_err(name).to_string();
+        assert!(error.contains(message), "{error}");
 
-        let describes_skiff = gates::all().any(|gate| gate.name == name && gate.enabled == Some(enabled));
-        assert_eq!(warning.is_none(), describes_skiff, "{setting}");
+        let file = json!({"featureGates": {name: enabled}});
+        let error = config::check("KubeletConfiguration", &file).expect_err(name).to_string();
+        assert!(error.contains(message), "{error}");
     }
 }

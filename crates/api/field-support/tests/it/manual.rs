@@ -42,7 +42,6 @@ fn page() -> String {
 fn gate_rows(include: impl Fn(&FeatureGate) -> bool) -> String {
     let mut names_by_cells: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for gate in gates::all().filter(include) {
-        let default = if gate.stage == Stage::Removed { String::new() } else { gate.is_default.to_string() };
         let (state, detail) = match (gate.enabled, gate.test) {
             (Some(true), Some(test)) if gate.note.is_empty() => ("on", format!("`{test}`")),
             (Some(true), Some(test)) => ("on", format!("`{test}`; {}", gate.note)),
@@ -50,8 +49,7 @@ fn gate_rows(include: impl Fn(&FeatureGate) -> bool) -> String {
             (Some(false), _) => ("absent", gate.reason().to_owned()),
             (None, _) => ("no meaning", gate.reason().to_owned()),
         };
-        let mark = if gate.accepts_either { " †" } else { "" };
-        let cells = format!("{default} | {state}{mark} | {detail}");
+        let cells = format!("{} | {state} | {detail}", gate.is_default);
         names_by_cells.entry(cells).or_default().push(gate.name.to_owned());
     }
 
@@ -80,7 +78,7 @@ fn the_page_of_differences_is_current() {
 #[test]
 fn the_page_of_feature_gates_is_current() {
     let mut page = include_str!("../feature-gates.template.md").replace("{update}", UPDATE);
-    for stage in [Stage::Ga, Stage::Beta, Stage::Alpha, Stage::Deprecated, Stage::Removed] {
+    for stage in [Stage::Ga, Stage::Beta, Stage::Alpha, Stage::Deprecated] {
         page = page.replace(&format!("{{{stage:?}}}"), &gate_rows(|gate| gate.stage == stage));
     }
     assert_current("feature-gates.md", &page);

@@ -46,7 +46,6 @@ fn zero_values_that_mean_something_upstream_are_reported() {
         (kubelet, json!({"cgroupsPerQOS": false}), "cgroupsPerQOS"),
         (kubelet, json!({"iptablesDropBit": 0}), "iptablesDropBit"),
         (kubelet, json!({"localStorageCapacityIsolation": false}), "localStorageCapacityIsolation"),
-        (kubelet, json!({"featureGates": {"ImageVolume": false}}), "featureGates.ImageVolume"),
         (kubelet, json!({"typo\n": false}), "typo\\n"),
         (proxy, json!({"iptables": {"masqueradeBit": 0}}), "iptables.masqueradeBit"),
         (scheduler, json!({"parallelism": 4}), "parallelism"),

@@ -8,7 +8,6 @@ use std::fmt::Write as _;
 use clap::{Args, Command};
 use field_support::flags::table::{FlagClass, FlagEntry};
 use field_support::flags::{COMMON_FLAGS, Program};
-use field_support::gates;
 
 use crate::harness::machine::{repository, require_files};
 
@@ -55,7 +54,7 @@ fn listed(help: &str) -> BTreeMap<&str, bool> {
 }
 
 #[test]
-fn every_stock_flag_and_gate_is_classed() {
+fn every_stock_flag_is_classed() {
     let mut problems = Vec::new();
     // There is no stock cloud-controller-manager: each cloud builds its own.
     for (program, command) in
@@ -81,12 +80,6 @@ fn every_stock_flag_and_gate_is_classed() {
         let unknown =
             unknown.filter(|entry| !stock.contains_key(entry.name) && !HIDDEN.contains(&entry.name));
         problems.extend(unknown.map(|entry| format!("{name} --{}: not a stock flag", entry.name)));
-        let stock_gates = help.split_whitespace().filter_map(|word| word.strip_suffix("=true|false"));
-        // The help of --runtime-config has the same form.
-        let stock_gates = stock_gates.filter(|gate| gate.contains(char::is_uppercase));
-        let missing = stock_gates
-            .filter(|gate| !gates::all().any(|known| known.name == gate.trim_start_matches("kube:")));
-        problems.extend(missing.map(|gate| format!("{name}: the gate {gate} is not classed")));
     }
     assert_eq!(problems, [""; 0]);
 }

@@ -28,14 +28,11 @@ pub fn parse_nanoseconds(text: &str) -> Option<i64> {
     i64::try_from(if negative { -total } else { total }).ok()
 }
 
-/// Parses the non-negative duration of a flag or a configuration file. Besides Go's syntax it accepts ISO 8601 (`PT90S`)
-/// and spelled-out units (`1 hour 30 mins`), as released versions did.
+/// Parses the non-negative duration of a flag or a configuration file.
 pub fn parse_setting(text: &str) -> Result<std::time::Duration, String> {
-    let duration = match parse_nanoseconds(text) {
-        Some(nanos) => jiff::SignedDuration::from_nanos(nanos),
-        None => text.parse().map_err(|_| format!("{text:?} is not a duration such as 15s or 1m30s"))?,
-    };
-    duration.try_into().map_err(|_| format!("{text:?} is negative"))
+    let nanos =
+        parse_nanoseconds(text).ok_or_else(|| format!("{text:?} is not a duration such as 15s or 1m30s"))?;
+    u64::try_from(nanos).map(std::time::Duration::from_nanos).map_err(|_| format!("{text:?} is negative"))
 }
 
 fn component_nanoseconds(number: &str, unit: &str) -> Option<i128> {

@@ -52,12 +52,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_go_syntax_or_that_of_earlier_releases() {
+    fn durations_have_go_syntax() {
         let go =
             [("15s", 15_000), ("1m0s", 60_000), ("500ms", 500), ("1h0m0s", 3_600_000), ("0s", 0), ("0", 0)];
-        for (text, millis) in go.into_iter().chain([("PT90S", 90_000), ("1 min 30 secs", 90_000)]) {
+        for (text, millis) in go {
             assert_eq!(parse_setting(text), Ok(Duration::from_millis(millis)), "{text}");
         }
-        assert!(["15", "-1s", "soon"].iter().all(|text| parse_setting(text).is_err()));
+        assert!(
+            ["15", "-1s", "soon", "PT90S", "1 min 30 secs"].iter().all(|text| parse_setting(text).is_err())
+        );
     }
 }

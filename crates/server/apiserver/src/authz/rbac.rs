@@ -22,10 +22,6 @@ use crate::types::{Lookup, RequestInfo, UserInfo};
 /// The group of roles and bindings.
 pub const GROUP: &str = "rbac.authorization.k8s.io";
 const RESOURCES: [&str; 4] = ["clusterroles", "clusterrolebindings", "roles", "rolebindings"];
-/// Until 0.3 every cluster had a ClusterRole of this name, so manifests may bind it without defining it. Those of other
-/// cloud controller managers do define it, and `helm install` and `kubectl create` fail if it exists.
-const FORMER_CLOUD_ROLE: &str = "system:cloud-controller-manager";
-const CLOUD_ROLE: &str = "skiff:cloud-controller-manager";
 
 /// The namespace, which is empty for cluster scope, and the name of a role or binding.
 type ObjectKey = (String, String);
@@ -200,26 +196,7 @@ impl Table {
         let role = role.as_ref().map_err(Clone::clone)?;
         let (namespace, name) = &role.key;
         let resource = if namespace.is_empty() { "clusterrole" } else { "role" };
-        let rules = self.roles.get(role).or_else(|| self.fallback_rules(role));
-        rules.ok_or_else(|| RoleRefError::NotFound { resource, name: name.clone() })
-    }
-
-    /// The rules that a role's bindings grant while it does not exist.
-    fn fallback_rules(&self, role: &RoleKey) -> Option<&Arc<[Rule]>> {
-        let (namespace, name) = &role.key;
-        if !namespace.is_empty() || name != FORMER_CLOUD_ROLE {
-            return None;
-        }
-        self.roles.get(&RoleKey::from((String::new(), CLOUD_ROLE.to_owned())))
-    }
-
-    /// The rules that a user must hold to bind a role. They include the fallback's, or the user could gain those by
-    /// binding an empty role and then deleting it.
-    fn rules_to_bind(&self, role: &RoleKey) -> Option<Arc<[Rule]>> {
-        match (self.roles.get(role), self.fallback_rules(role)) {
-            (Some(own), Some(fallback)) => Some([&**own, &**fallback].concat().into()),
-            (own, fallback) => own.or(fallback).cloned(),
-        }
+        self.roles.get(role).ok_or_else(|| RoleRefError::NotFound { resource, name: name.clone() })
     }
 
     fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Verdict {
@@ -356,7 +333,7 @@ impl Rbac {
     ) -> Result<Option<Arc<[Rule]>>, ApiError> {
         self.lookup.wait_until_fresh().await?;
         self.update().await?;
-        Ok(role_key(kind, name, namespace).ok().and_then(|role| self.table().rules_to_bind(&role)))
+        Ok(role_key(kind, name, namespace).ok().and_then(|role| self.table().roles.get(&role).cloned()))
     }
 
     /// All rules that apply to a user in a namespace, or in the whole cluster if that is empty, and the errors of bindings
@@ -480,22 +457,15 @@ mod tests {
     }
 
     #[test]
-    fn the_former_cloud_role_has_skiffs_rules_until_a_user_defines_it() {
+    fn the_role_name_of_other_cloud_controller_managers_is_free() {
         let mut table = Table::default();
         let defaults = crate::authz::bootstrap_policy::objects();
         for role in defaults.iter().filter(|object| meta::kind(object) == "ClusterRole") {
-            assert_ne!(meta::name(role), FORMER_CLOUD_ROLE);
             table.set("clusterroles", "", meta::name(role), Some(role));
         }
-        let role = role_key("ClusterRole", FORMER_CLOUD_ROLE, "");
-        let skiffs = table.rules(&role_key("ClusterRole", CLOUD_ROLE, "")).expect("a default role").clone();
 
-        assert_eq!(table.rules(&role).ok(), Some(&skiffs));
-        assert!(table.rules(&role_key("Role", FORMER_CLOUD_ROLE, "a")).is_err());
-
-        table.set("clusterroles", "", FORMER_CLOUD_ROLE, Some(&json!({"rules": []})));
-        assert!(table.rules(&role).expect("the user's role").is_empty());
-        assert_eq!(table.rules_to_bind(&role.expect("a valid reference")), Some(skiffs));
+        assert!(table.rules(&role_key("ClusterRole", "skiff:cloud-controller-manager", "")).is_ok());
+        assert!(table.rules(&role_key("ClusterRole", "system:cloud-controller-manager", "")).is_err());
     }
 
     /// A cache that is one binding behind until it is asked to catch up.

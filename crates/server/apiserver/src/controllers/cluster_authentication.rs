@@ -134,12 +134,15 @@ fn merge_settings(
         let lists = [
             ("requestheader-allowed-names", &rules.allowed_names),
             ("requestheader-username-headers", &rules.username_headers),
-            ("requestheader-uid-headers", &rules.uid_headers),
             ("requestheader-group-headers", &rules.group_headers),
             ("requestheader-extra-headers-prefix", &rules.extra_prefixes),
         ];
         for (key, own) in lists {
             put(key, merge_json_lists(text(key), own));
+        }
+        if !rules.uid_headers.is_empty() {
+            let key = "requestheader-uid-headers";
+            put(key, merge_json_lists(text(key), &rules.uid_headers));
         }
     }
 

@@ -101,8 +101,7 @@ struct WebhookCall<'a> {
 
 impl WebhookCall<'_> {
     async fn send_review(&self, url: &str, body: Bytes) -> Result<Bytes, ReadError> {
-        let cleaned = clean_url(url);
-        let mut request = Request::post(&cleaned)
+        let mut request = Request::post(clean_url(url))
             .header(CONTENT_TYPE, "application/json")
             .header(ACCEPT, "application/json, */*")
             .header(USER_AGENT, "kube-apiserver-admission")
@@ -115,12 +114,6 @@ impl WebhookCall<'_> {
         let _span = crate::telemetry::client_span(&mut request);
 
         let mut response = self.send_once(&request).await?;
-        // Skiff 0.2 sent the path as it is configured, so a webhook may have come to need that.
-        if matches!(response.status().as_u16(), 301 | 404) && cleaned != url {
-            *request.uri_mut() = url.parse().map_err(broken)?;
-            response = self.send_once(&request).await?;
-        }
-
         for _ in 0..MAX_REPEATS {
             if let Some(target) = redirect_target(request.uri(), &response) {
                 *request.uri_mut() = target;

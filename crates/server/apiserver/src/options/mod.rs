@@ -118,8 +118,8 @@ pub struct KubeApiserverFlags {
     /// Request headers that hold the user name
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-User")]
     pub requestheader_username_headers: Vec<String>,
-    /// Request headers that hold the user's UID
-    #[arg(long, value_delimiter = ',', default_value = "X-Remote-Uid")]
+    /// Request headers that hold the user's UID, such as X-Remote-Uid
+    #[arg(long, value_delimiter = ',')]
     pub requestheader_uid_headers: Vec<String>,
     /// Request headers that hold the user's groups
     #[arg(long, value_delimiter = ',', default_value = "X-Remote-Group")]
@@ -341,6 +341,13 @@ mod tests {
     const REQUIRED: &str = "kube-apiserver --tls-cert-file /a --tls-private-key-file /b --client-ca-file /c \
                          --service-account-issuer https://a --service-account-signing-key-file /d \
                          --kubelet-client-certificate /e --kubelet-client-key /f";
+
+    #[test]
+    fn no_header_is_trusted_for_the_uid_by_default() {
+        let only =
+            Only::try_parse_from(format!("{REQUIRED} --data-dir /g").split_whitespace()).expect("flags");
+        assert_eq!(only.flags.requestheader_uid_headers, [""; 0]);
+    }
 
     #[test]
     fn fixed_settings_accept_only_their_value() {

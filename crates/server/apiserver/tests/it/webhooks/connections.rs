@@ -43,15 +43,16 @@ async fn a_short_timeout_does_not_skip_a_webhook_whose_failures_are_ignored() {
 }
 
 #[tokio::test]
-async fn a_trailing_slash_is_sent_only_to_a_webhook_that_needs_it() {
+async fn a_webhook_is_called_at_its_cleaned_path_only() {
     let fixture = Fixture::new().await;
     let receiver = Receiver::start().await;
     let hooks =
         ["allow", "missing"].map(|name| receiver.hook(name, &format!("{name}/"), creation("configmaps")));
     configure(&fixture, "Mutating", "m", &hooks).await;
 
-    fixture.must("POST", MAPS, Some(&map("a"))).await;
-    assert_eq!(receiver.paths(), ["allow", "missing", "missing/"]);
+    let (code, status) = fixture.send("POST", MAPS, Some(&map("a"))).await;
+    assert_eq!(code, 500, "{status}");
+    assert_eq!(receiver.paths(), ["allow", "missing"]);
 }
 
 #[tokio::test]

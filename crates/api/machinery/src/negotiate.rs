@@ -104,8 +104,10 @@ impl Clause<'_> {
             _ => return None,
         };
 
+        // Each of these parameters asks for a conversion, which then needs all three.
+        let converts = self.parameters.iter().any(|(name, _)| matches!(*name, "as" | "g" | "v"));
         let transform = match self.parameter("as") {
-            "" => Transform::None,
+            "" if !converts => Transform::None,
             // A Table has no protobuf encoding, because its cells can be of any type.
             "Table" if offer.transforms && format != Media::Protobuf => Transform::Table,
             "PartialObjectMetadata" if offer.transforms => Transform::PartialObjectMetadata,
@@ -219,6 +221,8 @@ mod tests {
                 Ok((Media::Protobuf, Transform::PartialObjectMetadata)),
             ),
             (Some("application/json;as=Table;v=v9;g=meta.k8s.io"), everything, Err(406)),
+            (Some("application/json;g=meta.k8s.io"), everything, Err(406)),
+            (Some("application/yaml;v=v1,application/json"), everything, Ok((Media::Json, Transform::None))),
             (Some("text/html"), everything, Err(406)),
             (Some("application/json;q=0"), everything, Err(406)),
         ];

@@ -70,6 +70,11 @@ impl Group {
         &self.name
     }
 
+    /// Whether a version has a built-in resource.
+    pub fn is_built_in(&self, version: &str) -> bool {
+        self.resources.iter().any(|resource| resource.version == version && resource.defined.is_none())
+    }
+
     /// Its resources: the preferred version first, plurals by name.
     pub fn resources(&self) -> &[Arc<Resource>] {
         &self.resources

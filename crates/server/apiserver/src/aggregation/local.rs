@@ -67,7 +67,7 @@ pub fn built_in(catalog: &Catalog) -> Vec<Value> {
         let versions = group
             .versions()
             .into_iter()
-            .filter(|version| is_built_in(group, version) && is_stored(group, version));
+            .filter(|version| group.is_built_in(version) && is_stored(group, version));
         for (rank, version) in versions.enumerate() {
             let priority = match group.name() {
                 "" => 1,
@@ -84,7 +84,7 @@ pub fn built_in(catalog: &Catalog) -> Vec<Value> {
 pub fn crd_group_versions(catalog: &Catalog) -> BTreeMap<String, (String, String)> {
     let mut all = BTreeMap::new();
     for group in catalog.groups() {
-        for version in group.versions().into_iter().filter(|version| !is_built_in(group, version)) {
+        for version in group.versions().into_iter().filter(|version| !group.is_built_in(version)) {
             let named = (group.name().to_owned(), version.to_owned());
             all.insert(format!("{version}.{}", group.name()), named);
         }
@@ -94,11 +94,6 @@ pub fn crd_group_versions(catalog: &Catalog) -> BTreeMap<String, (String, String
 
 pub fn crd_api_service(group: &str, version: &str) -> Value {
     new_api_service(group, version, CRD_VERSION_PRIORITY, ALWAYS)
-}
-
-fn is_built_in(group: &Group, version: &str) -> bool {
-    let mut of_version = group.resources().iter().filter(|resource| resource.version == version);
-    of_version.any(|resource| resource.defined.is_none())
 }
 
 fn is_stored(group: &Group, version: &str) -> bool {

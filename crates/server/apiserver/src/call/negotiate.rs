@@ -64,7 +64,7 @@ pub fn wants_indentation(headers: &HeaderMap, target: &Uri) -> bool {
 }
 
 /// The request's `pretty` parameter, if it has one.
-pub fn requested_indentation(headers: &HeaderMap, target: &Uri) -> Option<bool> {
+fn requested_indentation(headers: &HeaderMap, target: &Uri) -> Option<bool> {
     if join_header_values(headers, &ACCEPT).contains("pretty=1") {
         return Some(true);
     }

@@ -51,8 +51,11 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     let path = call.info.path.trim_matches('/');
     let segments: Vec<&str> = path.split('/').collect();
     let catalog = handler.cache.catalog();
-    let discovery = handler.aggregation.root_discovery(&catalog);
+    if call.method == Method::HEAD && is_get_only(&catalog, &segments) {
+        return Err(ApiError::method_not_allowed());
+    }
 
+    let discovery = handler.aggregation.root_discovery(&catalog);
     match segments.as_slice() {
         [""] => respond_indented(call, &discovery.root, true),
         ["version"] => respond_indented(call, &version_document(handler), true),
@@ -80,15 +83,26 @@ pub async fn serve(handler: &NonResourceHandler, call: &Call) -> Result<Response
     }
 }
 
+/// Whether upstream serves a path from its router, which has no routes for HEAD. Its other handlers ignore the method.
+fn is_get_only(catalog: &Catalog, segments: &[&str]) -> bool {
+    match *segments {
+        ["version" | "api"]
+        | ["api", "v1"]
+        | ["apis", "apiregistration.k8s.io"]
+        | [".well-known", "openid-configuration"]
+        | ["openid", "v1", "jwks"] => true,
+        ["apis", group, version] => catalog.group(group).is_some_and(|group| group.is_built_in(version)),
+        _ => false,
+    }
+}
+
 fn respond_with(call: &Call, value: &Value) -> Result<Response<Body>, ApiError> {
     encode::value_response(value, Accept::negotiate(&call.headers, &call.target, Offer::default())?)
 }
 
-/// For the documents that upstream indents for every client, or for none. Here `pretty` overrides that, so that
-/// a script can get the single line of earlier releases.
+/// For the documents that upstream indents for every client, or for none.
 fn respond_indented(call: &Call, value: &Value, indent: bool) -> Result<Response<Body>, ApiError> {
     let accept = Accept::negotiate(&call.headers, &call.target, Offer::default())?;
-    let indent = negotiate::requested_indentation(&call.headers, &call.target).unwrap_or(indent);
     encode::value_response(value, Accept { indent: indent && accept.format == Media::Json, ..accept })
 }
 

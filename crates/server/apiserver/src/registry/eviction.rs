@@ -38,6 +38,12 @@ pub async fn evict(
     if !matches!(meta::kind(&eviction), "" | "Eviction") {
         return Err(ApiError::bad_request(format!("expected Eviction, found {}", meta::kind(&eviction))));
     }
+    let api_version = meta::api_version(&eviction);
+    if !matches!(api_version, "" | "policy/v1" | "policy/v1beta1") {
+        return Err(ApiError::bad_request(format!(
+            "the API version in the data ({api_version}) does not match the expected API version (policy/v1)"
+        )));
+    }
     if meta::name(&eviction) != call.info.name {
         return Err(ApiError::bad_request("name in URL does not match name in Eviction object"));
     }

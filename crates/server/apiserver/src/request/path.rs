@@ -22,46 +22,30 @@ const MAX_PATH_BYTES: usize = 8 * 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParsedPath {
     pub info: RequestInfo,
-    pub form: PathForm,
+    /// Whether it has the deprecated form `/api/v1/watch/…`.
+    pub watch_prefix: bool,
     /// Decoded segments after the subresource.
     pub rest: Vec<String>,
     /// The undecoded path after the `proxy` subresource.
     pub tail: String,
 }
 
-/// How a request says that it is a watch, if not by a parameter on a collection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PathForm {
-    Ordinary,
-    /// The deprecated `/api/v1/watch/…`.
-    WatchPrefix,
-    /// `?watch=true` on the path of one object. Upstream ignores the parameter there, and returns the object once.
-    WatchOnObject,
-}
-
 impl ParsedPath {
     /// What upstream would authorize for this request, if that differs from what is served. The user needs both, so that no
     /// form of a path is allowed here that upstream refuses.
     pub fn further_permission(&self) -> Option<RequestInfo> {
-        let verb = match self.form {
-            PathForm::Ordinary => return None,
-            PathForm::WatchPrefix => "watch",
-            PathForm::WatchOnObject => "get",
-        };
+        if !self.watch_prefix {
+            return None;
+        }
 
-        let permission = RequestInfo {
-            verb: verb.to_owned(),
-            label_selector: String::new(),
-            field_selector: String::new(),
-            ..self.info.clone()
-        };
+        let permission =
+            RequestInfo { label_selector: String::new(), field_selector: String::new(), ..self.info.clone() };
         (permission != self.info).then_some(permission)
     }
 
     /// Whether the path names an object. A list or watch may have its name from a field selector instead.
     pub fn names_object(&self) -> bool {
-        let is_collection =
-            self.form == PathForm::Ordinary && matches!(self.info.verb.as_str(), "list" | "watch");
+        let is_collection = !self.watch_prefix && matches!(self.info.verb.as_str(), "list" | "watch");
         !self.info.name.is_empty() && !is_collection
     }
 }
@@ -120,7 +104,7 @@ fn parse_segments(
             info.api_version = std::mem::take(&mut segments[2]);
             rest = segments.split_off(3);
         }
-        _ => return Ok(ParsedPath { info, form: PathForm::Ordinary, rest: Vec::new(), tail: String::new() }),
+        _ => return Ok(ParsedPath { info, watch_prefix: false, rest: Vec::new(), tail: String::new() }),
     }
 
     let watch_prefix = rest[0] == "watch" && rest.len() > 1;
@@ -135,23 +119,16 @@ fn parse_segments(
     info.is_resource = true;
     take_resource_segments(&mut info, &mut rest);
     info.verb = api_verb(method, &info, watch_prefix, query)?;
-    let form = if watch_prefix {
-        PathForm::WatchPrefix
-    } else if info.verb == "watch" && !info.name.is_empty() {
-        PathForm::WatchOnObject
-    } else {
-        PathForm::Ordinary
-    };
 
     if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
         info.label_selector = query.get("labelSelector").unwrap_or_default().to_owned();
         info.field_selector = query.get("fieldSelector").unwrap_or_default().to_owned();
         // As in upstream's `NewRequestInfo`, a role with `resourceNames` never allows the deletion of a collection.
-        if form == PathForm::Ordinary && info.verb != "deletecollection" {
+        if !watch_prefix && info.verb != "deletecollection" {
             info.name = name_in_selector(&info.field_selector).unwrap_or_default();
         }
     }
-    Ok(ParsedPath { info, form, rest, tail: tail.to_owned() })
+    Ok(ParsedPath { info, watch_prefix, rest, tail: tail.to_owned() })
 }
 
 /// Takes namespace, resource, name and subresource off the front of `rest`.
@@ -181,7 +158,7 @@ fn api_verb(
     let verb = match *method {
         // Routing refuses the methods that write.
         _ if watch_prefix => "watch",
-        Method::GET | Method::HEAD if info.subresource.is_empty() && query.flag("watch") => "watch",
+        Method::GET | Method::HEAD if is_collection && query.flag("watch") => "watch",
         Method::GET | Method::HEAD if is_collection => "list",
         Method::GET | Method::HEAD => "get",
         Method::POST => "create",
@@ -312,6 +289,7 @@ mod tests {
             ("GET /api/v1/pods", "list //pods"),
             ("GET /api/v1/pods?watch=1", "watch //pods"),
             ("GET /api/v1/pods?watch=false", "list //pods"),
+            ("GET /api/v1/namespaces/a/pods/b?watch=1", "get /a/pods/b"),
             ("GET /api/v1/watch/pods", "watch //pods"),
             ("GET /api/v1/watch/namespaces/a/pods/b", "watch /a/pods/b"),
             ("GET /api/v1/namespaces", "list //namespaces"),

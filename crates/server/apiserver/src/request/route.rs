@@ -3,9 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::negotiate::{Media, Offer};
+use api_machinery::field::go_quote;
+use api_machinery::negotiate::{Media, Offer, Transform};
 use api_machinery::resource::{Resource, Storage, Verb, Verbs};
 use api_machinery::status::ApiError;
+use api_machinery::table::IncludeObject;
 use http::Method;
 use http::request::Parts;
 use tokio::time::Instant;
@@ -62,12 +64,14 @@ pub async fn find(
     let (catalog, resource) = find_resource(cache, info).await?;
     let namespace = object_namespace(&resource, info, names_object)?;
     let permitted = supports_verb(&resource, info).ok_or_else(ApiError::no_such_path)?;
-    let writes_to_watch = info.verb == "watch" && !matches!(call.method, Method::GET | Method::HEAD);
     // Upstream has no route for these, while those of built-in kinds exist for other methods.
     if resource.defined.is_some() && !has_required_namespace(&resource, &namespace, info) {
         return Err(ApiError::no_such_path());
     }
-    if !permitted || writes_to_watch || !has_required_namespace(&resource, &namespace, info) {
+    if !permitted
+        || !has_route_for_method(&resource, &call)
+        || !has_required_namespace(&resource, &namespace, info)
+    {
         return Err(ApiError::method_not_allowed());
     }
     if !call.rest.is_empty() {
@@ -101,6 +105,7 @@ pub async fn find(
     if accept.format == Media::Protobuf && matches!(call.info.verb.as_str(), "list" | "deletecollection") {
         accept.meta_version = "v1";
     }
+    validate_response_options(&call, accept)?;
 
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
@@ -195,6 +200,35 @@ fn validate_history_option(resource: &Resource, call: &Call) -> Result<(), ApiEr
         ));
     }
     Ok(())
+}
+
+/// As in upstream's `GetResource` and `optionsForTransform`.
+fn validate_response_options(call: &Call, accept: Accept) -> Result<(), ApiError> {
+    if call.info.verb == "get" && call.info.subresource != "log" && call.query.flag("export") {
+        return Err(ApiError::bad_request(
+            "the export parameter, deprecated since v1.14, is no longer supported",
+        ));
+    }
+
+    if accept.transform == Transform::Table
+        && let Some(included) = call.query.get("includeObject")
+        && IncludeObject::parse(included).is_none()
+    {
+        return Err(ApiError::bad_request(format!(
+            "Unable to convert to Table as requested: includeObject: Invalid value: {}: must be 'Metadata', 'Object', 'None', or empty",
+            go_quote(included)
+        )));
+    }
+    Ok(())
+}
+
+/// Upstream routes built-in kinds by the method, and custom resources by the verb, for which HEAD counts as GET.
+fn has_route_for_method(resource: &Resource, call: &Call) -> bool {
+    match call.method {
+        Method::GET => true,
+        Method::HEAD => resource.defined.is_some() || call.info.subresource == "proxy",
+        _ => call.info.verb != "watch",
+    }
 }
 
 /// Only lists and watches go over all namespaces.

@@ -42,9 +42,6 @@ async fn secret_names(cluster: &Cluster) -> Vec<Value> {
 async fn a_watch_of_one_name_returns_no_other() {
     let cluster = cluster_granting(&["get", "watch"]).await;
     for (path, expected) in [
-        (format!("{SECRETS}/granted?watch=1"), json!("granted")),
-        (format!("{SECRETS}/granted?watch=1&fieldSelector=type=Opaque"), json!(400)),
-        (format!("{SECRETS}/granted?watch=1&fieldSelector=,"), json!("granted")),
         (format!("{SECRETS}?watch=1&fieldSelector=type=Opaque,metadata.name=granted"), json!("granted")),
         // An escaped comma does not start another term.
         (format!("{SECRETS}?watch=1&fieldSelector=type!=%5C,metadata.name=granted"), json!(403)),

@@ -34,6 +34,11 @@ impl<'p, 'v> At<'p, 'v> {
         At { parent: None, step: Step::Field(name), value: Some(value).filter(|value| !value.is_null()) }
     }
 
+    /// The value at which the path begins.
+    pub fn root_value(&self) -> Option<&'v Value> {
+        self.parent.map_or(self.value, At::root_value)
+    }
+
     /// A field of this object; JSON null counts as absent.
     pub fn get<'b>(&'b self, field: &'b str) -> At<'b, 'v> {
         #[cfg(test)]

@@ -15,7 +15,9 @@ const NOT_AT_ROOT: [&str; 7] =
     ["allOf", "anyOf", "definitions", "enum", "oneOf", "patternProperties", "x-kubernetes-list-map-keys"];
 const METADATA_LISTS: [&str; 3] = ["finalizers", "managedFields", "ownerReferences"];
 
-/// Leaves out the fields that are empty in the stored object too. An earlier release stored them, and clients send them back.
+/// Leaves out the fields that are empty in the stored object too.
+///
+/// Stored data: an object may have such fields, and clients send them back.
 pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
     empty.filter(stored, &|path, parent| match field(path, parent) {
         Value::Array(items) => !items.is_empty(),
@@ -29,7 +31,7 @@ pub fn new_since(empty: &EmptyFields, stored: &Value) -> EmptyFields {
 pub fn for_validation(resource: &Resource, empty: &EmptyFields, object: &Value) -> Option<Value> {
     let validated = still_unset(empty, object, &|path, _| match path {
         _ if resource.defined.is_some() => true,
-        // Controllers copy these from templates, in which an earlier release stored them.
+        // Stored data: controllers copy these from stored templates.
         ["spec", "volumes" | "resources" | "securityContext", ..] if meta::controller(object).is_some() => {
             false
         }

@@ -33,7 +33,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     }]
 }
 
-/// Only for new objects: the spec is immutable, and earlier releases accepted any names.
+/// Stored data: an object may have any names, and its spec is immutable, so this is only for new objects.
 fn validate_create(migration: &Value, errors: &mut Errors) {
     let target = At::named("spec.resource", &migration["spec"]["resource"]);
     let resource = target.get("resource");

@@ -17,7 +17,7 @@ use self::alphabet::Alphabet;
 const MAX_AUTOMATON: usize = 1 << 20;
 const MAX_PATTERN: usize = 64 << 10;
 const MAX_NESTING: u32 = 100;
-/// Go's limit on the product of nested counts. It decides only how a pattern that is too large is reported.
+/// Go's limit on the product of nested counts.
 const MAX_REPETITIONS: u32 = 1000;
 /// The limit on the work of compiling one pattern, in the unit of [`Pattern::compile_measured`].
 const MAX_EFFORT: u64 = 250_000;
@@ -94,7 +94,8 @@ impl Pattern {
 
         let limits = thompson::Config::new().nfa_size_limit(Some(MAX_AUTOMATON));
         let Ok(automaton) = NFA::compiler().configure(limits).build_from_hir(&hir) else {
-            return (Err(size_limit_error(&parsed, &translated)), effort + TOO_LARGE_EFFORT);
+            let error = repeat_count_error(&parsed, &translated).unwrap_or(PatternError::TooLarge);
+            return (Err(error), effort + TOO_LARGE_EFFORT);
         };
         effort += automaton.memory_usage() as u64 / BYTES_PER_EFFORT;
 
@@ -102,6 +103,17 @@ impl Pattern {
             (source.chars().count() as u64).max(matching_weight(&hir, automaton.states().len() as u64));
         let engine = PikeVM::new_from_nfa(automaton).map_err(|error| PatternError::Engine(error.to_string()));
         (engine.map(|engine| Pattern { engine, alphabet, weight }), effort)
+    }
+
+    /// Go's error for a pattern that compiles only here. New objects may not have such a pattern.
+    pub fn go_error(source: &str) -> Option<PatternError> {
+        if let Some(refusal) = go_regexp::refusal(source) {
+            return Some(PatternError::Syntax { problem: refusal.problem, text: refusal.text.to_owned() });
+        }
+
+        let translated = go_regexp::translate(source);
+        let parsed = ParserBuilder::new().nest_limit(MAX_NESTING).build().parse(&translated).ok()?;
+        repeat_count_error(&parsed, &translated)
     }
 
     /// Whether it matches anywhere in `text`.
@@ -178,11 +190,11 @@ fn take_characters<'t>(text: &mut &'t str, count: usize) -> &'t str {
     taken
 }
 
-/// Blames a repetition operator if Go would, and otherwise the whole pattern.
-fn size_limit_error(parsed: &Ast, source: &str) -> PatternError {
-    let Err(span) = max_repetitions(parsed) else { return PatternError::TooLarge };
+/// Go's error for too many repetitions.
+fn repeat_count_error(parsed: &Ast, source: &str) -> Option<PatternError> {
+    let span = max_repetitions(parsed).err()?;
     let operator = &source[span.start.offset..span.end.offset];
-    PatternError::Syntax { problem: "invalid repeat count", text: operator.to_owned() }
+    Some(PatternError::Syntax { problem: "invalid repeat count", text: operator.to_owned() })
 }
 
 /// How often the most repeated part of a pattern occurs, or the first operator that exceeds [`MAX_REPETITIONS`].
@@ -374,8 +386,36 @@ mod tests {
         assert_eq!(words.find("🙂 東京 → Zürich, x", 2), ["東京", "Zürich"]);
     }
 
+    /// The errors are those of the stock API server.
     #[test]
-    fn patterns_of_earlier_releases_keep_their_meaning() {
+    fn patterns_that_compile_only_here_have_gos_errors() {
+        for (source, expected) in [
+            ("[a--b]", "invalid character class range: `a--`"),
+            (r"[\.--]", r"invalid character class range: `\.--`"),
+            (r"[a-\d]", r"invalid escape sequence: `\d`"),
+            (r"[\u0041]", r"invalid escape sequence: `\u`"),
+            (r"\p{scx=Greek}", r"invalid character class range: `\p{scx=Greek}`"),
+            ("a**", "invalid nested repetition operator: `**`"),
+            ("a*??", "invalid nested repetition operator: `*??`"),
+            ("a{2}{3}", "invalid nested repetition operator: `{2}{3}`"),
+            ("a{1,1001}", "invalid repeat count: `{1,1001}`"),
+            ("(a{100}){30}", "invalid repeat count: `{30}`"),
+            ("(?i-R)a", "invalid or unsupported Perl syntax: `(?i-R`"),
+            ("(?P<a.b>c)", "invalid named capture: `(?P<a.b>`"),
+        ] {
+            let error = Pattern::go_error(source).expect(source);
+            assert_eq!(error.to_string(), format!("error parsing regexp: {expected}"));
+        }
+
+        let accepted =
+            r"[+--] [\w-.] [\w-\d] [a-] [**] a*? a{2}? (a{10}){100} (?U)a (?:a*)* a+(?i)? a*\Q\E* \** é+";
+        for source in accepted.split(' ') {
+            assert_eq!(Pattern::go_error(source), None, "{source}");
+        }
+    }
+
+    #[test]
+    fn stored_patterns_keep_their_meaning() {
         let cases = [
             ("^[a--b]+$", "a-0b", "c"),
             ("^[a-z_--]+$", "a_-", "0"),

@@ -14,8 +14,10 @@ use crate::types::{Schema, Type};
 use crate::value::{EvalError, Value};
 use crate::{ast, check, estimate, parse};
 
-/// The first error that makes a stored policy or webhook unusable. Those of [`Program::check_instantiation`] do not:
-/// earlier releases stored such expressions, which fail only when the conversion is evaluated. No other error of theirs is internal.
+/// The first error that makes a stored policy or webhook unusable.
+///
+/// Stored data: those of [`Program::check_instantiation`] do not, since the expression can be evaluated. No other error
+/// of a policy or webhook is internal.
 pub fn fatal_error(errors: &Errors) -> Option<&FieldError> {
     errors.iter().find(|error| error.kind != api_machinery::field::ErrorKind::Internal)
 }
@@ -113,9 +115,14 @@ impl Program {
         false
     }
 
-    /// The error of the first conversion of a constant that fails, such as `int('a')`. Upstream folds these when it
-    /// instantiates a program, and so refuses the expression. The program can be evaluated nevertheless.
+    /// The error of the first conversion of a constant that fails, such as `int('a')`, or of a constant pattern that Go
+    /// refuses. Upstream evaluates these when it instantiates a program, and so refuses the expression. The program can be
+    /// evaluated nevertheless.
     pub fn instantiation_error(&self) -> Option<EvalError> {
+        if let Some(error) = self.patterns.keys().find_map(|source| Pattern::go_error(source)) {
+            return Some(EvalError::failed(error.to_string()));
+        }
+
         let mut pending = vec![&self.expr];
         while let Some(expr) = pending.pop() {
             if !expr.converts_constant() {

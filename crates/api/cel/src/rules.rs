@@ -105,8 +105,9 @@ pub fn compile(schema: &Json, path: &Path<'_>, errors: &mut Errors) -> Rules {
     Rules(root)
 }
 
-/// Compiles the rules of a stored schema. A rule with a conversion that always fails is kept: earlier releases stored
-/// such rules, and leaving one out would accept the objects that it refuses.
+/// Compiles the rules of a stored schema.
+///
+/// Stored data: a rule with an instantiation error is kept, since leaving it out would accept the objects that it refuses.
 pub fn load(schema: &Json) -> Rules {
     let mut ignored = Errors::new();
     let mut compiler = Compiler::new(&mut ignored, Purpose::Stored);

@@ -3,24 +3,46 @@
 //! In Go, `\d`, `\w`, `\s` and `\b` are ASCII, and a brace, dash or bracket that cannot be an operator is a literal.
 //! Errors are left in place for the parser to report.
 //!
-//! Stored CRDs may have patterns that earlier releases read by Rust's rules. Those that Go refuses keep their meaning,
-//! and so does a count such as `{1, 63}`, which Go takes for text.
+//! Stored data: CRDs and policies may have patterns that only `regex-syntax` reads. Those that Go refuses keep their
+//! meaning, and [`refusal`] keeps them out of new writes. A count such as `{1, 63}`, which Go takes for text, stays a count.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 /// The longest name of a class, such as `Inscriptional_Parthian`, is well below this.
 const MAX_NAME_BYTES: usize = 64;
 
+/// Why Go refuses a pattern that [`translate`] accepts.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Refusal<'a> {
+    /// What is wrong, in Go's words.
+    pub problem: &'static str,
+    /// The part of the pattern that is wrong.
+    pub text: &'a str,
+}
+
 /// The same expression in the syntax of `regex-syntax`.
 pub fn translate(source: &str) -> String {
+    run_translator(source).out
+}
+
+/// The first syntax in a pattern that `regex-syntax` has and Go lacks.
+pub fn refusal(source: &str) -> Option<Refusal<'_>> {
+    run_translator(source).refusal
+}
+
+fn run_translator(source: &str) -> Translator<'_> {
     let mut translator = Translator {
+        source,
         rest: source,
         out: String::new(),
         group_names: BTreeSet::new(),
         has_literal_brace: false,
+        refusal: None,
     };
 
     while let Some(character) = translator.next() {
+        translator.refuse_nested_repetition(translator.position() - character.len_utf8());
         match character {
             '\\' if translator.skip("Q") => translator.quoted_text(),
             '\\' if translator.skip("b") => translator.out.push_str(r"(?-u:\b)"),
@@ -28,6 +50,7 @@ pub fn translate(source: &str) -> String {
             '\\' => translator.escape(),
             '[' => translator.class(),
             '(' => {
+                translator.refuse_unknown_flag();
                 if translator.repeated_flags().is_none() {
                     translator.group();
                 }
@@ -36,7 +59,17 @@ pub fn translate(source: &str) -> String {
             other => translator.out.push(other),
         }
     }
-    translator.out
+    translator
+}
+
+/// The length of the repetition operator at the start of a text, with the question mark that makes it lazy.
+fn repetition_length(text: &str) -> Option<usize> {
+    let length = match text.bytes().next()? {
+        b'*' | b'+' | b'?' => 1,
+        b'{' if starts_with_repeat_count(&text[1..]) => text.find('}')? + 1,
+        _ => return None,
+    };
+    Some(length + usize::from(text[length..].starts_with('?')))
 }
 
 /// Whether the text after an opening brace is `n}`, `n,}` or `n,m}`.
@@ -75,10 +108,12 @@ fn starts_with_class(text: &str) -> bool {
 }
 
 struct Translator<'a> {
+    source: &'a str,
     rest: &'a str,
     out: String,
     group_names: BTreeSet<&'a str>,
     has_literal_brace: bool,
+    refusal: Option<Refusal<'a>>,
 }
 
 impl<'a> Translator<'a> {
@@ -86,6 +121,34 @@ impl<'a> Translator<'a> {
         let character = self.rest.chars().next()?;
         self.rest = &self.rest[character.len_utf8()..];
         Some(character)
+    }
+
+    /// The offset in the source up to which it has been read.
+    fn position(&self) -> usize {
+        self.source.len() - self.rest.len()
+    }
+
+    fn refuse(&mut self, problem: &'static str, part: Range<usize>) {
+        self.refusal.get_or_insert(Refusal { problem, text: &self.source[part] });
+    }
+
+    /// Go refuses a repetition operator directly after another, as in `a**`.
+    fn refuse_nested_repetition(&mut self, start: usize) {
+        if let Some(first) = repetition_length(&self.source[start..])
+            && let Some(second) = repetition_length(&self.source[start + first..])
+        {
+            self.refuse("invalid nested repetition operator", start..start + first + second);
+        }
+    }
+
+    /// Go lacks the flags `x`, `u` and `R`. This follows an opening parenthesis.
+    fn refuse_unknown_flag(&mut self) {
+        let Some(flags) = self.rest.strip_prefix('?') else { return };
+        let known = flags.bytes().take_while(|byte| b"imsU-".contains(byte)).count();
+        if flags[known..].starts_with(['x', 'u', 'R']) {
+            let start = self.position() - 1;
+            self.refuse("invalid or unsupported Perl syntax", start..start + "(?".len() + known + 1);
+        }
     }
 
     fn skip(&mut self, prefix: &str) -> bool {
@@ -116,9 +179,9 @@ impl<'a> Translator<'a> {
     }
 
     fn brace(&mut self) {
-        // Earlier releases refused a pattern with a literal brace, or with nothing to repeat.
-        let was_accepted = !(self.has_literal_brace || self.lacks_operand());
-        if starts_with_repeat_count(self.rest) || (was_accepted && starts_with_padded_count(self.rest)) {
+        // Stored data: a padded count is text in a pattern that `regex-syntax` refuses, for a literal brace or nothing to repeat.
+        let may_be_padded = !(self.has_literal_brace || self.lacks_operand());
+        if starts_with_repeat_count(self.rest) || (may_be_padded && starts_with_padded_count(self.rest)) {
             self.out.push('{');
         } else {
             self.has_literal_brace = true;
@@ -169,10 +232,15 @@ impl<'a> Translator<'a> {
         self.out.push('(');
 
         let start = self.rest;
+        let parenthesis = self.position() - 1;
         let Some(name) = self.take_delimited("?P<", ">").or_else(|| self.take_delimited("?<", ">")) else {
             return;
         };
         let is_word = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+        if !is_word {
+            self.refuse("invalid named capture", parenthesis..self.position());
+        }
+
         let is_supported = !name.starts_with(|c: char| c.is_ascii_digit()) && self.group_names.insert(name);
         if is_supported || !is_word {
             self.rest = start;
@@ -199,9 +267,10 @@ impl<'a> Translator<'a> {
             Some('S') => self.out.push_str(r"[^\t\n\f\r\x20]"),
             Some(letter @ ('p' | 'P')) => self.escape_with_argument(letter, 1),
             Some('x') => self.escape_with_argument('x', 2),
-            // Go lacks these two, but stored CRDs may have them.
-            Some('u') => self.escape_with_argument('u', 4),
-            Some('U') => self.escape_with_argument('U', 8),
+            Some(letter @ ('u' | 'U')) => {
+                self.refuse("invalid escape sequence", self.position() - 2..self.position());
+                self.escape_with_argument(letter, if letter == 'u' { 4 } else { 8 });
+            }
             Some(bracket @ ('<' | '>')) => self.out.push(bracket),
             other => {
                 self.out.push('\\');
@@ -212,10 +281,16 @@ impl<'a> Translator<'a> {
 
     /// The argument is in braces, or has `length` characters.
     fn escape_with_argument(&mut self, letter: char, length: usize) {
+        let backslash = self.position() - 2;
         let Some(argument) = self.take_delimited("{", "}") else {
             let argument: String = (0..length).filter_map(|_| self.next()).collect();
             return self.out.push_str(&format!(r"\{letter}{argument}"));
         };
+
+        // Go has no classes by property, such as `\p{scx=Greek}`.
+        if argument.contains(['=', ':']) {
+            self.refuse("invalid character class range", backslash..self.position());
+        }
 
         let (letter, argument) = match (letter, argument.strip_prefix('^')) {
             ('p', Some(name)) => ('P', name),
@@ -254,13 +329,21 @@ impl<'a> Translator<'a> {
         // Next to a class such as `\w`, a dash is a literal.
         let is_class = starts_with_class(self.rest);
         let start = self.out.len();
+        let source_start = self.position();
         self.class_character();
 
-        // Go refuses `[a--b]` for its backward range.
-        let is_backward = self.rest.starts_with("--") && is_after_dash(&self.out[start..]);
-        if let Some(end) = self.rest.strip_prefix('-')
-            && !(is_class || is_backward || starts_with_class(end) || end.starts_with(']'))
-        {
+        let Some(end) = self.rest.strip_prefix('-') else { return };
+        if is_class || end.starts_with(']') {
+            return;
+        }
+
+        // Go refuses `[a--b]` for its backward range, and `[a-\d]`. In the translation, their dashes are literals.
+        let dash = self.position();
+        if end.starts_with('-') && is_after_dash(&self.out[start..]) {
+            self.refuse("invalid character class range", source_start..dash + 2);
+        } else if starts_with_class(end) {
+            self.refuse("invalid escape sequence", dash + 1..dash + 3);
+        } else {
             self.rest = end;
             self.out.push('-');
             self.class_character();

@@ -1,5 +1,6 @@
-//! Parses JSON into a `Value`, and reads [serde_json's reserved key](crate::untrusted_json) like any other. An object from an
-//! earlier release or from another cluster may have it, and must not make a whole list unreadable.
+//! Parses JSON into a `Value`, and reads [serde_json's reserved key](crate::untrusted_json) like any other.
+//!
+//! Stored data: an object in the store or from another cluster may have it, and must not make a whole list unreadable.
 
 use std::fmt;
 

@@ -272,6 +272,7 @@ impl fmt::Display for Quantity {
 
         // Below 1024, upstream's `CanonicalizeBytes` switches to powers of ten.
         if self.notation == Notation::BinarySi && magnitude >= 1024 * NANO.unsigned_abs() {
+            // Stored data: upstream keeps a fraction of a byte, but stored sizes are rounded up and must not seem to shrink.
             let units = magnitude.div_ceil(NANO.unsigned_abs());
             let step = (units.trailing_zeros() / 10).min(6);
             let suffix = ["", "Ki", "Mi", "Gi", "Ti", "Pi", "Ei"][step as usize];

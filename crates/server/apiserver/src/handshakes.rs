@@ -22,7 +22,7 @@ use transport::round_robin::RoundRobin;
 
 /// The handshakes that start in one pass through the run queue.
 const TURNS: usize = 32;
-/// Clients give up after 10 s, and those of Skiff before 0.3 after 5 s. A later start would leave too little time to finish.
+/// Clients give up after 10 s. A later start would leave too little time to finish.
 const MAX_WAIT: Duration = Duration::from_secs(3);
 
 /// Why a handshake was not started.

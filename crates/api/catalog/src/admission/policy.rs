@@ -14,7 +14,8 @@ use crate::at::At;
 use crate::check;
 use crate::fill::{Fill, each_mut, fill};
 
-const REASONS: [&str; 4] = ["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
+/// The API also documents `Unauthorized`, but upstream refuses it.
+const REASONS: [&str; 3] = ["Forbidden", "Invalid", "RequestEntityTooLarge"];
 const ACTIONS: [&str; 3] = ["Audit", "Deny", "Warn"];
 /// The operations that mutating policies may match.
 const MUTABLE_OPERATIONS: [&str; 4] = ["*", "CONNECT", "CREATE", "UPDATE"];

@@ -4,9 +4,10 @@
 
 use std::collections::BTreeSet;
 
-use api_machinery::field::Errors;
+use api_machinery::field::{Errors, FieldError};
 use api_machinery::names;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use super::{conversion, schema, version};
 use crate::at::At;
@@ -32,7 +33,7 @@ pub fn validate_create(crd: &Value, errors: &mut Errors) {
 }
 
 pub fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
-    validate(new, Some(old), errors);
+    errors.extend(new_spec_errors(new, old));
 
     let root = At::root(new);
     let old_root = At::root(old);
@@ -50,6 +51,23 @@ pub fn validate_update(new: &Value, old: &Value, errors: &mut Errors) {
 
     validate_accepted_names(&root, errors);
     validate_approval(&root, Some(&old_root), errors);
+}
+
+/// The errors of an update's spec, without those that the stored schemas have too and may keep.
+fn new_spec_errors(new: &Value, old: &Value) -> Vec<FieldError> {
+    let mut errors = Errors::new();
+    validate(new, Some(old), &mut errors);
+    if !errors.iter().any(schema::may_keep) {
+        return errors.into_vec();
+    }
+
+    // Paths are not compared: they change when a version or a rule is added.
+    let mut stored = Errors::new();
+    validate(old, None, &mut stored);
+    let kept: BTreeSet<String> =
+        stored.iter().filter(|error| schema::may_keep(error)).map(FieldError::body).collect_btree();
+    errors.retain(|error| !schema::may_keep(error) || !kept.contains(&error.body()));
+    errors.into_vec()
 }
 
 pub fn validate_status_update(new: &Value, _: &Value, errors: &mut Errors) {

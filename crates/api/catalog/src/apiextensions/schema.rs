@@ -3,7 +3,7 @@
 //! The errors of a rule are reported only if its schema is valid, since its types derive from that.
 
 use api_machinery::field::{Errors, FieldError, Path};
-use cel::rules;
+use cel::{Pattern, rules};
 use serde_json::{Value, json};
 
 use super::structural;
@@ -50,6 +50,11 @@ pub fn validate(validation: &At, version: &Value, errors: &mut Errors) {
     schema_errors.extend(structural_errors.into_vec());
     schema_errors.extend(node_errors.into_vec());
     schema_errors.extend(cel_errors);
+    // These come last and hide no other error, because an update may keep them.
+    if is_structural {
+        validate_patterns(&schema, &mut schema_errors);
+        structural::forbid_metadata_documentation(&schema, &mut schema_errors);
+    }
 
     // Most unsupported keywords have errors of their own.
     if schema_errors.is_empty()
@@ -70,6 +75,24 @@ fn rule_errors(schema: &Value, path: &str, node_errors: &Errors) -> Vec<FieldErr
         !node_errors.iter().any(|node_error| node_error.field.starts_with(node))
     };
     errors.into_vec().into_iter().filter(has_valid_node).collect()
+}
+
+/// Refuses the patterns that compile, but not in Go.
+fn validate_patterns(schema: &At, errors: &mut Errors) {
+    let pattern = schema.get("pattern");
+    if pattern.is_set()
+        && let Some(error) = Pattern::go_error(pattern.text())
+    {
+        structural::report_invalid_pattern(&pattern, &error, errors);
+    }
+    visit_children(schema, &mut |child, _| validate_patterns(child, errors));
+}
+
+/// Stored data: whether a stored schema may keep an error while other parts of it change. None of these errors keeps a schema
+/// from being served.
+pub(super) fn may_keep(error: &FieldError) -> bool {
+    let keyword = error.field.rsplit('.').next().unwrap_or_default();
+    matches!(keyword, "pattern" | "rule" | "messageExpression" | "example" | "externalDocs")
 }
 
 fn validate_root_with_status(validation: &At, schema: &At, errors: &mut Errors) {

@@ -2,7 +2,7 @@
 //! defaulting possible.
 
 use api_machinery::field::Errors;
-use cel::Pattern;
+use cel::{Pattern, PatternError};
 use serde_json::{Value, json};
 use small_code::StableSort;
 
@@ -152,6 +152,10 @@ fn require_type(schema: &At, level: Level, errors: &mut Errors) {
     }
 }
 
+const IMPLICIT_METADATA: &str =
+    "must not specify anything other than name and generateName, but metadata is implicitly specified";
+const METADATA_DOCUMENTATION: [&str; 2] = ["example", "externalDocs"];
+
 /// `kind`, `apiVersion` and `metadata` have fixed types. Of the root's metadata, a schema may restrict only `name` and
 /// `generateName`.
 fn validate_metadata(properties: &At, level: Level, errors: &mut Errors) {
@@ -168,14 +172,26 @@ fn validate_metadata(properties: &At, level: Level, errors: &mut Errors) {
     }
 
     let has_other_keywords = metadata.entries().any(|(keyword, value)| {
-        let harmless = matches!(keyword, "type" | "default" | "properties" | "example" | "externalDocs");
-        !harmless && (is_specified(keyword, &value) || (keyword == "additionalProperties" && value.is_set()))
+        let is_checked_elsewhere =
+            matches!(keyword, "type" | "default" | "properties") || METADATA_DOCUMENTATION.contains(&keyword);
+        !is_checked_elsewhere
+            && (is_specified(keyword, &value) || (keyword == "additionalProperties" && value.is_set()))
     });
     let names = metadata.get("properties");
     let has_other_properties = names.entries().any(|(name, _)| !matches!(name, "name" | "generateName"));
     if has_other_keywords || has_other_properties {
-        let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-        metadata.forbidden(errors, detail);
+        metadata.forbidden(errors, IMPLICIT_METADATA);
+    }
+}
+
+/// Refuses the keywords of the root's metadata that have no effect on objects.
+pub(super) fn forbid_metadata_documentation(root: &At, errors: &mut Errors) {
+    let properties = root.get("properties");
+    let metadata = properties.key("metadata");
+    for keyword in METADATA_DOCUMENTATION {
+        if metadata.get(keyword).is_set() {
+            metadata.get(keyword).forbidden(errors, IMPLICIT_METADATA);
+        }
     }
 }
 
@@ -228,8 +244,12 @@ fn validate_value_validations(
 
     let pattern = schema.get("pattern");
     if let Err(error) = Pattern::new(pattern.text()) {
-        pattern.invalid(errors, format!("must be a valid regular expression, but isn't: {error}"));
+        report_invalid_pattern(&pattern, &error, errors);
     }
+}
+
+pub(super) fn report_invalid_pattern(pattern: &At, error: &PatternError, errors: &mut Errors) {
+    pattern.invalid(errors, format!("must be a valid regular expression, but isn't: {error}"));
 }
 
 /// Keywords that are forbidden inside a junctor, with the error detail.

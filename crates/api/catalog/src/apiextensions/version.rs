@@ -80,7 +80,8 @@ pub fn validate(versions: &At, old: Option<&Value>, errors: &mut Errors) {
     }
 
     // Upstream looks for the schema of selectable fields only at their own level, in the version or at the top of
-    // `spec`. A stored CRD that has them at different levels may keep that.
+    // `spec`.
+    // Stored data: a CRD that has them at different levels may keep that.
     let stored = old.map(Value::array_or_empty).unwrap_or_default();
     if is_selectable_apart_from_schema(versions.array()) && !is_selectable_apart_from_schema(stored) {
         validate_version_field(versions, None, SELECTABLE_WITHOUT_SCHEMA, errors);

@@ -176,7 +176,7 @@ fn immutable_spec(set: &Value) -> Value {
         fields.retain(|field, _| !MUTABLE_SPEC_FIELDS.contains(&field.as_str()));
     }
 
-    // Earlier releases stored PVC templates with both forms of their data source.
+    // Stored data: a PVC template may have both forms of their data source.
     for pvc in each_mut(&mut spec, "volumeClaimTemplates") {
         mirror_data_source(pvc, &Value::Null);
     }

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::SignedDuration;
 use serde_json::Value;
 use x509_parser::certification_request::X509CertificationRequest;
+use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
@@ -269,6 +270,12 @@ fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
         return chain.invalid(errors, "intermediate certificate does not parse as valid X.509");
     }
 
+    if let Ok(Some(extension)) = leaf.subject_alternative_name() {
+        for name in &extension.value.general_names {
+            validate_alternative_name(&chain, name, errors);
+        }
+    }
+
     let request = STANDARD.decode(spec.get("stubPKCS10Request").text()).unwrap_or_default();
     let has_requested_key = X509CertificationRequest::from_der(&request)
         .is_ok_and(|(_, parsed)| parsed.certification_request_info.subject_pki.raw == leaf.public_key().raw);
@@ -291,6 +298,44 @@ fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
             format!("leaf certificate lifetime must be <= spec.maxExpirationSeconds ({max_lifetime})");
         chain.invalid_as(errors, format!("{lifetime}s"), detail);
     }
+}
+
+/// The checks of names in upstream's `ValidatePodCertificateRequestStatusUpdate`.
+fn validate_alternative_name(chain: &At, name: &GeneralName<'_>, errors: &mut Errors) {
+    match *name {
+        GeneralName::DNSName(name) => {
+            if name.is_empty() {
+                chain.invalid_as(errors, name, "leaf certificate should not contain empty DNSName");
+            }
+            if name.contains("..") {
+                chain.invalid_as(errors, name, "leaf certificate's DNSName should not contain '..'");
+            }
+            if name.starts_with('.') || name.ends_with('.') {
+                chain.invalid_as(errors, name, "leaf certificate's DNSName should not start or end with '.'");
+            }
+        }
+        GeneralName::RFC822Name(address) if !is_email_address(address) => {
+            chain.invalid_as(errors, address, "leaf certificate should not contain invalid EmailAddress");
+        }
+        _ => {}
+    }
+}
+
+/// RFC 5322's `addr-spec`, alone or in angle brackets after a name.
+fn is_email_address(text: &str) -> bool {
+    let bracketed = text.strip_suffix('>').and_then(|text| text.rsplit_once('<'));
+    let address = bracketed.map_or(text, |(_, address)| address);
+    let Some((local, domain)) = address.rsplit_once('@') else { return false };
+
+    let is_enclosed =
+        |part: &str, start, end| part.len() > 2 && part.starts_with(start) && part.ends_with(end);
+    (is_dot_atom(local) || is_enclosed(local, '"', '"'))
+        && (is_dot_atom(domain) || is_enclosed(domain, '[', ']'))
+}
+
+fn is_dot_atom(text: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&byte);
+    text.split('.').all(|atom| !atom.is_empty() && atom.bytes().all(is_allowed))
 }
 
 fn validate_times(status: &At, not_before: i64, not_after: i64, errors: &mut Errors) {
@@ -324,5 +369,29 @@ fn validate_times(status: &At, not_before: i64, not_after: i64, errors: &mut Err
     }
     if until.duration_since(at) < REFRESH_MARGIN {
         refresh.invalid(errors, "must be at least 10 minutes before status.notAfter");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_names_in_a_certificate_are_refused() {
+        for (name, count) in [
+            (GeneralName::DNSName("*.a.example"), 0),
+            (GeneralName::DNSName(""), 1),
+            (GeneralName::DNSName("a..b"), 1),
+            (GeneralName::DNSName("a.."), 2),
+            (GeneralName::RFC822Name("ann+x@a.example"), 0),
+            (GeneralName::RFC822Name("Ann <\"a n\"@a.example>"), 0),
+            (GeneralName::RFC822Name("ann"), 1),
+            (GeneralName::RFC822Name("a@b@c"), 1),
+            (GeneralName::RFC822Name("ann@"), 1),
+        ] {
+            let mut errors = Errors::new();
+            validate_alternative_name(&At::named("chain", &Value::Null), &name, &mut errors);
+            assert_eq!(errors.len(), count, "{name:?}");
+        }
     }
 }

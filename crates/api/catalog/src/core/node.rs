@@ -116,7 +116,7 @@ fn drop_dynamic_config(node: &mut Value) -> Vec<String> {
     Vec::new()
 }
 
-/// A node that was stored with one of these fields may keep it.
+/// Stored data: a node that has one of these fields may keep it.
 fn drop_unused_config(node: &mut Value, old: &Value) {
     for (part, field) in [("spec", "configSource"), ("status", "config")] {
         if old[part][field].is_null()

@@ -147,11 +147,7 @@ fn version_resource(spec: &Value, version: &Value, schema: Bytes) -> Result<Reso
     let name = required_text(version, "name", "spec.versions[*].name")?;
     let kind = required_text(names, "kind", "spec.names.kind")?;
     let subresources = subresources(&version["subresources"]);
-    let scheme = Arc::new(VersionSchema::of(
-        schema,
-        subresources.scale.clone(),
-        spec["preserveUnknownFields"] == true,
-    ));
+    let scheme = Arc::new(VersionSchema::of(schema, subresources.scale.clone(), spec, version));
 
     Ok(Resource {
         list_kind: text_or(&names["listKind"], || format!("{kind}List")),
@@ -292,6 +288,9 @@ fn selectable(declared: &Value) -> Vec<SelectableField> {
 
 impl Defined for VersionSchema {
     fn validate(&self, new: &Value, old: Option<&Value>, errors: &mut Errors) -> Vec<String> {
+        if let Some(old) = old {
+            self.check_type_in_update(new, old, errors);
+        }
         self.check(new, old, "", errors)
     }
 

@@ -4,8 +4,10 @@ use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
+use api_machinery::meta;
 use api_machinery::resource::ScalePaths;
 use api_machinery::schema::{SchemaRef, SharedArena};
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use cel::rules::{self, Rules};
 use serde::Deserialize;
@@ -23,6 +25,8 @@ pub struct VersionSchema {
     scale: Option<ScalePaths>,
     /// `spec.preserveUnknownFields`, which only a CRD from `v1beta1` can have.
     pub(super) preserves_all: bool,
+    /// Whether an update may keep an `apiVersion` or `kind` that the schema refuses.
+    ratchets_type: bool,
     compiled: OnceLock<Compiled>,
 }
 
@@ -34,8 +38,35 @@ struct Compiled {
 }
 
 impl VersionSchema {
-    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>, preserves_all: bool) -> VersionSchema {
-        VersionSchema { text, scale, preserves_all, compiled: OnceLock::new() }
+    pub(super) fn of(text: Bytes, scale: Option<ScalePaths>, spec: &Value, version: &Value) -> VersionSchema {
+        // Stored data: an object must stay writable in some version, which is the storage version if that is served.
+        let is_served_storage = |version: &Value| version["storage"] == true && version["served"] == true;
+        let ratchets_type =
+            is_served_storage(version) || !spec.array_field("versions").iter().any(is_served_storage);
+
+        let preserves_all = spec["preserveUnknownFields"] == true;
+        VersionSchema { text, scale, preserves_all, ratchets_type, compiled: OnceLock::new() }
+    }
+
+    /// Upstream does not ratchet `apiVersion` and `kind`: the old object is converted, so they never seem to change. A
+    /// terminating object is exempt, since the garbage collector removes its finalizers in the preferred version.
+    pub(super) fn check_type_in_update(&self, new: &Value, old: &Value, errors: &mut Errors) {
+        if self.ratchets_type || meta::is_deleting(old) {
+            return;
+        }
+
+        let mut found = Vec::new();
+        for field in ["apiVersion", "kind"] {
+            if let Some(check) = self.compiled().check.property(field)
+                && let Some(value) = new.get(field)
+                && old.get(field) == Some(value)
+            {
+                validate_value(check, value, None, &Path::new(field), "", &mut found);
+            }
+        }
+        if !found.is_empty() && new != old {
+            errors.extend(found);
+        }
     }
 
     /// The structure, built on first use.
@@ -115,7 +146,9 @@ fn validate_unique_items(check: &ValueValidations, new: &Value, old: Option<&Val
     }
 }
 
-/// The errors of embedded resources, without those that the stored object has too: earlier releases checked less.
+/// The errors of embedded resources.
+///
+/// Stored data: those that the stored object has too are left out.
 fn new_embedded_errors(check: &ValueValidations, new: &Value, old: Option<&Value>) -> Vec<FieldError> {
     let errors_of = |object: &Value| {
         let mut errors = Errors::new();

@@ -30,8 +30,11 @@ pub(super) fn is_true(schema: &Value, name: &str) -> bool {
 
 /// Whether an object declares some fields and allows any others.
 fn is_open_struct(schema: &Value) -> bool {
-    is_true(schema, "additionalProperties")
-        && schema["properties"].as_object().is_some_and(|fields| !fields.is_empty())
+    is_true(schema, "additionalProperties") && has_properties(schema)
+}
+
+fn has_properties(schema: &Value) -> bool {
+    schema["properties"].as_object().is_some_and(|fields| !fields.is_empty())
 }
 
 struct ArenaBuilder<'b> {
@@ -120,11 +123,13 @@ impl ArenaBuilder<'_> {
     fn object(&mut self, schema: &Value, is_root: bool, depth: usize) -> Kind {
         match &schema["additionalProperties"] {
             values @ Value::Object(_) => return Kind::Map(self.add(values, depth + 1)),
-            // Free-form values.
-            Value::Bool(true) if !is_open_struct(schema) => {
+            // Free-form values. With `false`, they are kept for validation to refuse.
+            Value::Bool(is_allowed) if !has_properties(schema) => {
+                // Stored data: an object that preserves its fields may have some from before they were forbidden.
+                let keeps_stored = !is_allowed && is_true(schema, "x-kubernetes-preserve-unknown-fields");
                 let any = Node {
                     nullable: true,
-                    preserve_unknown: self.preserves_all,
+                    preserve_unknown: self.preserves_all || keeps_stored,
                     ..Node::of(Kind::Object(Vec::new()))
                 };
                 return Kind::Map(self.arena.add(any));

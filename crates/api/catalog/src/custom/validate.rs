@@ -332,8 +332,8 @@ impl Validator<'_> {
 
         let start = self.errors.len();
         if let Some(factor) = *multiple_of {
-            // Upstream truncates the factor for an integer, so it does not take 1 for a multiple of 0.5. Only defaults are
-            // rejected for that, because stored custom resources have such values.
+            // Upstream truncates the factor for an integer, so it does not take 1 for a multiple of 0.5.
+            // Stored data: custom resources have such values, so only defaults are refused for that.
             let truncates = number.is_i64() && rare.is_some_and(|rare| rare.literal.is_some());
             if factor <= 0.0 || (truncates && factor < 1.0) {
                 let factor = format_limit(number, factor);
@@ -424,6 +424,10 @@ impl Validator<'_> {
                 let old = old.and_then(|old| old.get(name));
                 score += self.validate_node(inner, value, old, &path.child(name));
             } else if rare.is_some_and(|rare| rare.closed) {
+                // Stored data: a field from before it was forbidden may stay while others are removed.
+                if old.is_some_and(|old| old.get(name) == Some(value)) {
+                    continue;
+                }
                 let detail = format!("{path}.{name} in body is a forbidden property");
                 self.push(ErrorKind::Invalid, path, Some(go_quote(name)), detail);
             }

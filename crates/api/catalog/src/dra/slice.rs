@@ -188,7 +188,7 @@ fn validate_device(device: &At, old: Option<&Value>, per_device: bool, errors: &
 
     let consumptions = device.get("consumesCounters");
     validate_unique_items(&consumptions, MAX_CONSUMPTIONS, "counterSet", errors, |set, errors| {
-        // An earlier release may have stored a name that no counter set can have.
+        // Stored data: a slice may have a name that no counter set can have.
         if changed(&consumptions, "consumesCounters") {
             check::required_name(&set.get("counterSet"), names::is_dns1123_label, errors);
         }

@@ -140,6 +140,11 @@ pub(super) fn driver(driver: &Value, errors: &mut Errors) {
         }
     }
 
+    let in_secrets = spec.get("serviceAccountTokenInSecrets");
+    if in_secrets.is_set() && spec.get("tokenRequests").is_empty() {
+        in_secrets.invalid(errors, "serviceAccountTokenInSecrets is set but no tokenRequests are specified");
+    }
+
     let modes = spec.get("volumeLifecycleModes");
     for mode in modes.texts().filter(|mode| !["Persistent", "Ephemeral"].contains(mode)) {
         modes.not_supported_as(errors, mode, &["Persistent", "Ephemeral"]);

@@ -39,18 +39,11 @@ pub(super) fn warn_about_removed_source(volume: &At, warnings: &mut Warnings) {
     }
 }
 
-/// Upstream rejects `serviceAccountTokenInSecrets` without `tokenRequests`. It is harmless, and earlier releases accepted it.
+/// Follows the warnings of upstream's `csiDriverStrategy`.
 pub(super) fn driver(driver: &Value, old: Option<&Value>) -> Vec<String> {
     Warnings::collect(driver, |root, warnings| {
         let spec = root.get("spec");
         let in_secrets = spec.get("serviceAccountTokenInSecrets");
-        if in_secrets.value().is_some() && spec.get("tokenRequests").array().is_empty() {
-            warnings.add_at(
-                &in_secrets,
-                "has no effect without tokenRequests; other Kubernetes servers refuse it",
-            );
-        }
-
         let requests = spec.get("tokenRequests");
         let changed = old.is_none_or(|old| old["spec"].get("tokenRequests") != requests.value());
         if changed && !requests.is_empty() && !in_secrets.is_set() {

@@ -78,7 +78,9 @@ fn quantity_from_int(value: &Value<'_>) -> Result<Quantity, EvalError> {
     super::expect_int(value).map(|units| Quantity::from_units(units, Notation::DecimalSi))
 }
 
-/// Upstream's `AsInt64` goes by the spelling, and fails for `1.0` and `1.5Gi`. Stored rules may rely on the value.
+/// Upstream's `AsInt64` goes by the spelling, and fails for `1.0` and `1.5Gi`.
+///
+/// Stored data: a rule such as `!q.isInteger()` would then admit what it refuses, so this goes by the value.
 fn exact_integer(value: &Value<'_>) -> Result<Option<i64>, EvalError> {
     let nanos = expect_quantity(value)?.nanos();
     if nanos % 1_000_000_000 != 0 {

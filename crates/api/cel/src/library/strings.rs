@@ -88,7 +88,7 @@ fn last_index_of<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
         return Ok(Value::Int(offset));
     }
 
-    // cel-go finds nothing from the end either, but stored rules may start there.
+    // Stored data: cel-go finds nothing from the end either, but a rule that starts there would then admit what it refuses.
     let until = checked_position(offset, usize::MAX)?;
     if until > text.chars().count() {
         return Ok(Value::Int(-1));

@@ -135,7 +135,7 @@ pub fn validate_annotations(annotations: &Map<String, Value>, path: &Path<'_>, e
 }
 
 fn validate_owners(owners: &[Value], old: &[Value], path: &Path<'_>, errors: &mut Errors) {
-    // Earlier releases stored an `apiVersion` with several slashes, and such an object must stay writable.
+    // Stored data: an object may have an `apiVersion` with several slashes here, and must stay writable.
     let stored = LazyCell::new(|| old.iter().map(api_version).collect_btree::<BTreeSet<_>>());
 
     let mut first_controller = None;

@@ -347,7 +347,9 @@ fn lease_name(address: IpAddr) -> String {
     }
 }
 
-/// Name, address and revision of a server's Lease; `None` for other Leases. Older versions record no port.
+/// Name, address and revision of a server's Lease; `None` for other Leases.
+///
+/// Stored data: a Lease may lack the port.
 fn parse_lease(lease: &Value, own_port: u16) -> Option<ServerLease> {
     if lease["metadata"]["labels"][IDENTITY_LABEL] != IDENTITY {
         return None;

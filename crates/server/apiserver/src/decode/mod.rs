@@ -164,7 +164,7 @@ pub fn unmarshal_typed(
     let empty = normalize::decoded(resource, &mut value);
 
     let conversion_error = resource.rules.conversion_error;
-    // An earlier release may have stored what does not convert.
+    // Stored data: the old object may not convert either.
     let is_new = |why: &String| old.and_then(conversion_error).as_ref() != Some(why);
     let error = unmarshal::error(resource, &value).or_else(|| conversion_error(&value).filter(is_new));
     match error {
@@ -198,7 +198,7 @@ pub fn prune_and_check(
 pub fn prune_unknown(resource: &Resource, mut value: Value) -> Result<(Value, Vec<String>), ApiError> {
     must_be_object(&value)?;
 
-    // The managedFields of an object that an older version stored may be too deep. They are checked before the commit.
+    // Stored data: managedFields may be too deep. They are checked before the commit.
     let managed_fields =
         value.get_mut("metadata").and_then(|metadata| metadata.get_mut("managedFields")).map(Value::take);
     if decode::is_too_deep(&value) {
@@ -340,8 +340,9 @@ pub fn apply_defaults(resource: &Resource, object: &mut Value) {
     normalize::with_defaults(resource, object);
 }
 
-/// A stored object as this release would have stored it. Updates are compared with this, so that what an earlier release
-/// kept or left out is not taken for a change.
+/// A stored object as it would be stored now.
+///
+/// Stored data: it may have other defaults and empty fields. Updates are compared with this, so that those are no change.
 pub fn normalize_stored(resource: &Resource, object: Arc<Value>) -> Arc<Value> {
     let mut object = Arc::unwrap_or_clone(object);
     if resource.defined.is_some() {

@@ -24,7 +24,7 @@ pub enum Known {
 
 /// Fingerprints of the sections that this process encoded recently.
 ///
-/// An earlier release or another server may have stored a section in a form that an update has to normalize, so an update
+/// Stored data: a section may be in a form that an update has to normalize, so an update
 /// decodes every section that is not found here. No validation depends on a fingerprint.
 pub struct KnownSections(Box<[AtomicU32]>);
 

@@ -8,8 +8,9 @@ use api_catalog::empty_fields;
 use api_machinery::empty_fields::EmptyFields;
 use api_machinery::field::{Errors, FieldError, Path};
 use api_machinery::names::NameRule;
-use api_machinery::resource::{MetadataValidation, Rules};
+use api_machinery::resource::{MetadataValidation, Rules, Storage};
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, names};
 use serde_json::Value;
 use small_code::CollectBTree;
@@ -20,6 +21,7 @@ use crate::allocation;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::storage_keys;
 
+const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
 /// Fits the limit for request paths even if every byte is percent-encoded.
 const MAX_NAME_BYTES: usize = 2048;
 
@@ -120,6 +122,7 @@ fn errors_of_create(call: &ResourceCall, object: &Value) -> Errors {
     if errors.is_empty() {
         validate_addressable_name(object, &mut errors);
         validate_crd_keys(call, object, &mut errors);
+        validate_crd_versions(call, object, &mut errors);
     }
     errors
 }
@@ -148,7 +151,7 @@ fn validate_addressable_name(object: &Value, errors: &mut Errors) {
 /// A CRD must not serve, or delete with itself, what is stored for another resource.
 fn validate_crd_keys(call: &ResourceCall, object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
-    if call.group_and_plural() == ("apiextensions.k8s.io", "customresourcedefinitions")
+    if call.group_and_plural() == CRDS
         && let Some((plural, group)) = name.split_once('.')
         && storage_keys::is_reserved(group, plural)
     {
@@ -157,6 +160,28 @@ fn validate_crd_keys(call: &ResourceCall, object: &Value, errors: &mut Errors) {
             name,
             "this plural is reserved in built-in API groups",
         );
+    }
+}
+
+/// Upstream accepts a CRD in one of its own group versions, and never serves it there.
+///
+/// Stored data: such a CRD is served, so that its objects stay within reach. A new one is therefore refused.
+fn validate_crd_versions(call: &ResourceCall, crd: &Value, errors: &mut Errors) {
+    if call.group_and_plural() != CRDS {
+        return;
+    }
+
+    let group = crd["spec"].str_field("group");
+    for version in crd["spec"].array_field("versions").iter().filter(|version| version["served"] == true) {
+        let name = version.str_field("name");
+        let is_built_in = api_catalog::catalog().iter().any(|resource| {
+            resource.group == group && resource.version == name && resource.storage != Storage::Computed
+        });
+        if is_built_in {
+            let detail =
+                format!("{group}/{name} is a built-in API, in which Kubernetes serves no custom resources");
+            errors.invalid(&Path::new("spec.versions"), name, detail);
+        }
     }
 }
 
@@ -177,11 +202,12 @@ fn findings_of_update(call: &ResourceCall, lens: &Lens, new: &Value, old: &Value
     }
 
     match lens {
-        // A write to a subresource, or an older version, may have stored what the kind's rules reject.
+        // Stored data: an object that the kind's rules refuse can still be deleted.
         Lens::Main if only_finalizes(new, old) => {}
         Lens::Main | Lens::Scale(_) => {
             errors.extend(new_violations(rules.validate, new, old));
             (version_rules(call).validate_update)(new, old, &mut errors);
+            errors.extend(new_violations(|crd, errors| validate_crd_versions(call, crd, errors), new, old));
         }
         Lens::Status => {
             let validate =
@@ -234,7 +260,9 @@ fn violations(validate: impl Fn(&Value, &mut Errors), object: &Value) -> Vec<Fie
     errors.into_vec()
 }
 
-/// The errors of `new` that `old` does not have too: an earlier release may have stored what a newer rule refuses.
+/// The errors of `new` that `old` does not have too.
+///
+/// Stored data: an object that a rule refuses stays updatable, as long as it gets no worse.
 fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
     without_known(violations(&validate, new), || violations(&validate, old))
 }

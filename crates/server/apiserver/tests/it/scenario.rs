@@ -19,6 +19,7 @@
 //!
 //! A file that begins with `#! RANGE RANGE` is for a server whose Services have addresses of two families.
 
+mod stored_objects;
 mod upgrade;
 mod warnings;
 

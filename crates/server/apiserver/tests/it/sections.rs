@@ -97,7 +97,7 @@ fn pod_steps() -> Vec<Step> {
             false,
         ),
         (POD, "", strategic(json!({"metadata": {"managedFields": [{}]}})), 200, false),
-        // An earlier release stored it without defaults, which its first update adds.
+        // It is stored without defaults, which its first update adds.
         (OLD_POD, "/status", ready("False"), 200, true),
         (OLD_POD, "/status", ready("True"), 200, false),
     ]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
-use api_machinery::names;
+use api_machinery::{meta, names};
 use serde_json::Value;
 
 use super::downward_api::{ENV_FIELDS, validate_field_ref, validate_resource_ref};
@@ -28,6 +28,7 @@ const AFTER_MOUNTS: &Table = &[
 ];
 
 const RESTART_POLICIES: &[&str] = &["Always", "Never", "OnFailure"];
+const RULES_NEED_POLICY: &str = "must specify restartPolicy when restart rules are used";
 
 pub(crate) fn validate_all(spec: &At, volumes: &volumes::Volumes, errors: &mut Errors) {
     let regular = spec.get("containers");
@@ -110,6 +111,26 @@ fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
                 .forbidden(errors, "may not be set for init containers without restartPolicy=Always");
         }
     }
+
+    // Stored data: controllers copy these settings from stored templates, whose pods must still be created.
+    if spec.root_value().and_then(meta::controller).is_none() {
+        validate_init_restarts(container, errors);
+    }
+}
+
+/// An init container that is not a sidecar has no restart rules without a policy, and is not restarted for a resize.
+fn validate_init_restarts(container: &At, errors: &mut Errors) {
+    let policy = container.get("restartPolicy");
+    if !policy.is_set() && !container.get("restartPolicyRules").is_empty() {
+        policy.required(errors, RULES_NEED_POLICY);
+    }
+
+    for resize_policy in container.get("resizePolicy").items() {
+        let restart = resize_policy.get("restartPolicy");
+        if restart.text() == "RestartContainer" {
+            restart.invalid(errors, "must not be set to 'RestartContainer' for non-sidecar initContainers");
+        }
+    }
 }
 
 /// Follows upstream's `validateEphemeralContainers`.
@@ -157,7 +178,7 @@ fn validate_restart_policy(container: &At, errors: &mut Errors) {
     let rules = container.get("restartPolicyRules");
     check::one_of(&policy, RESTART_POLICIES, errors);
     if !policy.is_set() && !rules.is_empty() {
-        policy.required(errors, "must specify restartPolicy when restart rules are used");
+        policy.required(errors, RULES_NEED_POLICY);
     }
 
     if rules.len() > MAX_RULES {

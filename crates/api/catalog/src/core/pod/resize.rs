@@ -76,7 +76,7 @@ fn validate_resize(new: &Value, old: &Value, errors: &mut Errors) {
 
     let spec = root.get("spec");
     let old_spec = At::named("spec", &old["spec"]);
-    // Not `status.qosClass`, which an earlier release set to Guaranteed in spite of a zero request.
+    // Stored data: `status.qosClass` may be Guaranteed in spite of a zero request, so the class is computed.
     let class = status::qos_class(&old["spec"]);
     if status::qos_class(&new["spec"]) != class {
         spec.invalid_as(errors, class, "Pod QOS Class may not change as a result of resizing");

@@ -65,7 +65,7 @@ pub(super) fn keep_observed_generations(new: &mut Value, old: &Value, _now: &str
     }
 }
 
-/// A pod that was bound by an earlier version may still have a nomination, and may keep it.
+/// Stored data: a bound pod may still have a nomination, and may keep it.
 fn validate_nomination(nominated: &At, old: &At, errors: &mut Errors) {
     check::name(nominated, SUBDOMAIN, errors);
 

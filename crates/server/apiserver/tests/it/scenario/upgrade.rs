@@ -1,4 +1,4 @@
-//! Objects that an earlier release stored, and that newer rules would refuse, stay updatable.
+//! Stored objects that a create would refuse stay updatable.
 
 use api_machinery::encode;
 use serde_json::json;

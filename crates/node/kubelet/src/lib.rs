@@ -18,7 +18,7 @@
 //!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
 //!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`, `standard_paths`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
-//!    `topology_manager`, `volume_sessions`.
+//!    `topology_manager`, `volume_sessions`, `migrations`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
 //!    `pod_bridge`, `server`, `cloud_disks`, `host_shutdown`, `node_runtime`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
@@ -65,6 +65,7 @@ mod log_reader;
 mod log_rotation;
 pub mod managed_runtime;
 mod metrics;
+mod migrations;
 pub mod network;
 pub mod network_gate;
 mod node;

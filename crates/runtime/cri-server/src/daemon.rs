@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::records::Layout;
 use crate::runtime::Runtime;
 use crate::state::Table;
-use crate::{recovery, rootfs, service, streams};
+use crate::{migrations, recovery, rootfs, service, streams};
 
 /// How long operations in progress may take to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,6 +71,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     let socket = &config.socket;
     let listener = listen(socket).with_context(|| format!("failed to listen on {}", socket.display()))?;
     recovery::recover(&runtime).await?;
+    migrations::run(&runtime);
     tracing::info!(socket = %socket.display(), "serving the CRI");
 
     // Tasks of their own, so that no connection waits while one of them waits for the disk.

@@ -3,7 +3,7 @@
 //! It can be killed at any moment. Each container belongs to a monitor process and each sandbox to a pause process, and
 //! everything else is in a directory for each of them. Modules by layer, with imports pointing down:
 //!
-//! - assembly: `daemon`, `service`, `recovery`, `cni_plugin`
+//! - assembly: `daemon`, `service`, `recovery`, `migrations`, `cni_plugin`
 //! - operations: `sandboxes`, `containers`, `lost_records`, `streams`, `stats`, `status`
 //! - shared state: `runtime`, `state`
 //! - means: `spec` (the CRI's configuration as an OCI spec), `rootfs`, `handlers` (OCI runtimes), `monitor`, `node`, `named_netns`,
@@ -16,6 +16,7 @@ mod daemon;
 mod error;
 mod handlers;
 mod lost_records;
+mod migrations;
 mod monitor;
 mod named_netns;
 mod node;

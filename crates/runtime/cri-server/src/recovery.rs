@@ -96,10 +96,6 @@ async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, director
 
     let netns = directory.join(NETWORK_NAMESPACE);
     let is_mounted = named_netns::is_mounted(&netns);
-    // The sandboxes of earlier releases have no name yet.
-    if is_mounted {
-        named_netns::add(&record.instance.id, &directory);
-    }
     if pause.is_some()
         && record.has_own_network()
         && let Err(error) = runtime.network.restore(&sandboxes::attachment(&record, &directory, &netns)).await

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 
 use crate::digest::{self, Digest};
 use crate::error::{AtPath, Error, Result, check_limit};
-use crate::layer_checksum;
 use crate::manifest::ImageConfig;
 use crate::records::{self, ImageRecord, LayerRecord, Layout};
 use crate::reference::Reference;
+use crate::{layer_checksum, migrations};
 
 /// How long the layers and downloads of an unfinished pull wait for its next attempt.
 pub const RESUME_PERIOD: Duration = Duration::from_secs(3600);
@@ -124,25 +124,6 @@ impl State {
     }
 }
 
-/// Version 0.2.0 recorded no user unless its key was spelled `User`, and the kubelet would run such an image as root.
-fn restore_user(image: &mut ImageRecord, config: Vec<u8>) {
-    if !image.user.is_empty() {
-        return;
-    }
-
-    match ImageConfig::parse(config) {
-        Ok(config) => image.user = config.defaults.user,
-        // No container can be created from it either.
-        Err(error) => {
-            tracing::warn!(
-                names = image.names.join(", "),
-                error = error.to_string(),
-                "failed to read an image's configuration"
-            )
-        }
-    }
-}
-
 impl Catalog {
     pub fn load(layout: Layout) -> Result<Catalog> {
         let mut state = State::default();
@@ -160,7 +141,7 @@ impl Catalog {
 
         let mut images = Vec::new();
         layout.recover_images(&mut |mut image, config| {
-            restore_user(&mut image, config);
+            migrations::restore_user(&mut image, config);
             images.push(image);
         })?;
         images.stable_sort_by_key(|image| image.generation);

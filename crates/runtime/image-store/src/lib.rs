@@ -4,7 +4,7 @@
 //! it names is on the disk. The modules, from the bottom:
 //!
 //! 1. Formats: `digest`, `go_json`, `reference`, `platform`, `manifest`, `registries`, `compression`, `tar_reader`, `archive`.
-//! 2. The disk: `file_range`, `unpack`, `layer_checksum`, `records`, `catalog`, `layer_builder`.
+//! 2. The disk: `file_range`, `unpack`, `layer_checksum`, `records`, `migrations`, `catalog`, `layer_builder`.
 //! 3. The network: `registry_client`, `logins`, `downloads`.
 //! 4. Operations: `pull`, `import`.
 //! 5. The interface: `store`, `service`, `program`, `lookup`.
@@ -23,6 +23,7 @@ mod layer_checksum;
 mod logins;
 pub mod lookup;
 pub mod manifest;
+mod migrations;
 mod platform;
 pub mod program;
 mod pull;

@@ -5,7 +5,6 @@
 
 use anyhow::{Context as _, Result};
 use api_client::Api;
-use controllers::local_path::DEFAULT_VOLUME_TYPE;
 use k8s_openapi::api::storage::v1::StorageClass;
 use kube::api::PostParams;
 use tokio_util::sync::CancellationToken;
@@ -31,22 +30,7 @@ pub async fn ensure_class(client: &kube::Client) -> Result<()> {
     let api: Api<StorageClass> = Api::all(client.clone());
     let class = controllers::local_path::default_class();
     match api.create(&PostParams::default(), &class).await {
-        Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => {
-            add_volume_type(&api, &class).await.context("cannot update StorageClass local-path")
-        }
+        Err(kube::Error::Api(status)) if status.reason == "AlreadyExists" => Ok(()),
         created => created.map(drop).context("cannot create StorageClass local-path"),
     }
-}
-
-/// Gives the class that an earlier release created the annotation for local volumes, unless an administrator chose a type.
-async fn add_volume_type(api: &Api<StorageClass>, default: &StorageClass) -> kube::Result<()> {
-    let name = default.metadata.name.as_deref().unwrap_or_default();
-    let mut stored = api.get(name).await?;
-    let annotations = stored.metadata.annotations.get_or_insert_default();
-    if stored.provisioner != default.provisioner || annotations.contains_key(DEFAULT_VOLUME_TYPE) {
-        return Ok(());
-    }
-
-    annotations.insert(DEFAULT_VOLUME_TYPE.to_owned(), "local".to_owned());
-    api.replace(name, &PostParams::default(), &stored).await.map(drop)
 }

@@ -113,7 +113,7 @@ pub async fn run_with_volume_sessions(
     };
 
     choice::remember(&config).await?;
-    crate::volumes::move_claim_records(&paths);
+    crate::migrations::run(&paths);
     if config.standard_paths {
         standard_paths::install(&config);
     }

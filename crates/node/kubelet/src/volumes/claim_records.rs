@@ -17,12 +17,10 @@ use crate::pod::uid;
 
 const VERSION: u32 = 1;
 /// Below a pod's directory. Has each volume's link, and beside it the record.
-pub(super) const CLAIMS_DIR: &str = "volume-claims";
-/// Where Skiff 0.2 has them. Tools that search `volumes/*/NAME` take them for volumes there.
-const EARLIER_CLAIMS_DIR: &str = "volumes/kubernetes.io~claim";
+pub(crate) const CLAIMS_DIR: &str = "volume-claims";
 const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
 
-/// Volumes that earlier releases set up have none.
+/// Stored data: volumes that an earlier release set up have none.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct ClaimRecord {
@@ -67,31 +65,6 @@ impl ClaimRecord {
         host::files::create_dir(&pod_dir.join(CLAIMS_DIR), 0o755)?;
         files::write_record(&record_file(pod_dir, volume), self)
     }
-}
-
-/// Moves the links and records of pods that an earlier release started. A volume without them is set up again.
-pub(crate) fn move_claim_records(paths: &Paths) {
-    if let Err(error) = move_records_of_all_pods(paths) {
-        tracing::warn!(%error, "failed to move the records of pods' PersistentVolumes");
-    }
-}
-
-fn move_records_of_all_pods(paths: &Paths) -> io::Result<()> {
-    for pod_dir in files::list(&paths.pods_dir())? {
-        move_records_of(&pod_dir)?;
-    }
-    Ok(())
-}
-
-fn move_records_of(pod_dir: &Path) -> io::Result<()> {
-    let earlier = pod_dir.join(EARLIER_CLAIMS_DIR);
-    if !earlier.is_directory() {
-        return Ok(());
-    }
-
-    // After a rollback there are both, and those of the earlier release are the current ones.
-    host::remove::remove_tree(&pod_dir.join(CLAIMS_DIR))?;
-    offload::fs::rename(earlier, pod_dir.join(CLAIMS_DIR))
 }
 
 /// Volume names have no dots, so this is never the name of a link.
@@ -179,11 +152,10 @@ mod tests {
     #[test]
     fn records_of_version_1_are_read() {
         let pod_dir = tempfile::tempdir().unwrap();
-        let directory = pod_dir.path().join("volumes/kubernetes.io~claim");
+        let directory = pod_dir.path().join(CLAIMS_DIR);
         std::fs::create_dir_all(&directory).unwrap();
         let text = include_str!("../../../../testing/e2e/fixtures/node-state/claim.json");
         std::fs::write(directory.join("data.json"), text).unwrap();
-        move_records_of(pod_dir.path()).unwrap();
         let volume = serde_json::json!({
             "metadata": {"name": "disk", "annotations": {GID_ANNOTATION: "4000"}}, "spec": {"local": {"path": "/mnt"}},
         });

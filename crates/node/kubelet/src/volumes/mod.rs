@@ -36,7 +36,6 @@ use offload::PathExt;
 use small_code::CollectBTree;
 use tokio::time::Instant;
 
-use self::claim_records::CLAIMS_DIR;
 use self::empty_dir::Medium;
 use self::nested_mounts::NestedMounts;
 use self::payload::Files;
@@ -52,7 +51,7 @@ use crate::runtime::Runtime;
 use crate::standard_paths::cni::CniDirectories;
 use crate::volume_ownership;
 
-pub(crate) use claim_records::{move_claim_records, pods_with_volume};
+pub(crate) use claim_records::{CLAIMS_DIR, pods_with_volume};
 pub(crate) use env_files::env_files;
 pub(crate) use images::RuntimeImageMounts;
 pub(crate) use mounts::{MountParts, termination_file};

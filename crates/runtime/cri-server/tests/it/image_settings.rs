@@ -71,7 +71,7 @@ fn settings_apply_in_any_case_also_to_images_that_are_already_stored() {
         node.import_variant(Variant { settings: Some(settings), ..Default::default() }).await;
         assert_eq!(node.output_of(&Pod::running("echo $(id -u) $A $B $PWD")).await, "1000 1 /etc\n");
 
-        // This is how version 0.2.0 recorded the image.
+        // This is how an earlier release recorded the image.
         node.crash(async {
             shell(r#"sed -i 's/"user": *"1000"/"user":""/' $(grep -l generation builtin/images/images/*)"#)
                 .await;

@@ -119,10 +119,9 @@ impl Bucket {
 
         let tls = if scheme == "http" { None } else { Some(tls_config(flags)?.into()) };
         Ok(Some(Bucket {
-            // A server often has HTTPS_PROXY only for image pulls, and its bucket on the local network.
             client: Client::with_options(ClientOptions {
                 tls,
-                proxies: Proxies::from_env().with_direct_fallback(),
+                proxies: Proxies::from_env(),
                 ..ClientOptions::default()
             }),
             scheme,

@@ -39,7 +39,7 @@ use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{
-    control_plane_vip, load_balancers, local_storage, node_process, node_token, runtime_classes,
+    control_plane_vip, load_balancers, local_storage, migrations, node_process, node_token, runtime_classes,
     stored_version,
 };
 
@@ -50,6 +50,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let join_handler = crate::high_availability::configure(&mut ha, &mut flags)?;
+    api_client::connect::exempt_from_proxies(cluster_destinations(&flags));
     let (mut plan, addons, snapshots, volumes) = configure(&mut flags)?;
     plan.config.join = Some(join_handler);
 
@@ -101,6 +102,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
     components.spawn_boxed(renewal);
 
+    components.spawn_boxed(migrations::run(context.clone(), volumes.is_some()));
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     if !flags.packaged.is_disabled(runtime_classes::NAME) {
         components.spawn_boxed(runtime_classes::run(context.clone()));
@@ -207,6 +209,17 @@ async fn start_agent(
         .spawn_boxed(AgentProcess::new(flags, Some(connection)).supervise(reports, context.shutdown.clone()));
     components.spawn_boxed(node.registration.clone().apply(context, node.name()?, Writer::Server));
     Ok(())
+}
+
+/// The cluster's own names and addresses, as entries of `NO_PROXY`, which k3s extends likewise. A webhook's URL or an S3 endpoint may
+/// lead there, and no proxy could follow.
+fn cluster_destinations(flags: &ServerFlags) -> Vec<String> {
+    let node = &flags.node;
+    let mut entries = vec![".svc".to_owned(), format!(".{}", node.cluster_domain)];
+    entries.extend(node.addressing.cluster_cidrs().iter().map(ToString::to_string));
+    entries.extend(node.addressing.service_cidrs().iter().map(ToString::to_string));
+    entries.extend(node.addressing.node_ips().iter().map(ToString::to_string));
+    entries
 }
 
 /// The names and addresses for which the server's certificates are valid.

@@ -24,7 +24,7 @@ use tower::Service;
 
 use crate::dial::{self, Attempt, Dialer, host, is_https, port};
 use crate::exchange;
-use crate::proxy::{Proxies, Route};
+use crate::proxy::Proxies;
 use crate::tls::{describe_tls_error, tls_config};
 
 /// For all steps together. The pool completes a connection even if its request has found another, so it needs its own limit.
@@ -63,7 +63,7 @@ impl Connector {
     async fn connect_for_pool(&self, url: &Uri) -> Result<PooledStream> {
         let is_forwarded = self.forwarding_proxy(url).is_some();
         let may_use_http2 =
-            self.offers_http2 && is_https(url) && matches!(self.options.proxies.route(url), Route::Direct);
+            self.offers_http2 && is_https(url) && self.options.proxies.proxy_for(url).is_none();
         if !may_use_http2 {
             let stream = TokioIo::new(self.connect(url).await?);
             return Ok(PooledStream { stream, is_forwarded, is_http2: false });
@@ -83,10 +83,14 @@ impl Connector {
         if is_https(url) {
             return None;
         }
-        match self.options.proxies.route(url) {
-            Route::Proxy(proxy) if matches!(proxy.uri().scheme_str(), Some("http" | "https")) => Some(proxy),
-            _ => None,
-        }
+        let proxy = self.options.proxies.proxy_for(url);
+        proxy.filter(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https")))
+    }
+
+    /// For errors: the proxy of this URL, if it has one.
+    pub(crate) fn describe_proxy(&self, url: &Uri) -> Option<String> {
+        let proxies = &self.options.proxies;
+        Some(proxies.describe(proxies.proxy_for(url)?, url))
     }
 
     /// The `Proxy-Authorization` header of requests for this URL.
@@ -98,33 +102,20 @@ impl Connector {
         if !matches!(url.scheme_str(), Some("http" | "https")) {
             bail!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default());
         }
+        let proxies = &self.options.proxies;
+        let describe_failure = |proxy| format!("proxyconnect tcp: {}", proxies.describe(proxy, url));
         if let Some(proxy) = self.forwarding_proxy(url) {
-            return self.clone().connect_to_proxy(proxy.uri().clone()).await.context("proxyconnect tcp");
+            let connected = self.clone().connect_to_proxy(proxy.uri().clone()).await;
+            return connected.with_context(|| describe_failure(proxy));
         }
 
-        let attempts = match self.options.proxies.route(url) {
-            Route::Direct => vec![self.connect_to_server(url, None)],
-            Route::Proxy(proxy) => vec![self.connect_to_server(url, Some(proxy))],
-            Route::ProxyThenDirect(proxy) => {
-                vec![self.connect_to_server(url, Some(proxy)), self.connect_to_server(url, None)]
-            }
+        let stream = match proxies.proxy_for(url) {
+            Some(proxy) => self.open_tunnel(proxy, url)?.await.with_context(|| describe_failure(proxy))?,
+            None => self.dial(url).await?,
         };
-        dial::first_to_connect(attempts).await
-    }
 
-    fn connect_to_server<'a>(&'a self, url: &'a Uri, proxy: Option<&'a Intercept>) -> Attempt<'a> {
-        Box::pin(async move {
-            let stream = match proxy {
-                Some(proxy) => {
-                    let tunnel = self.open_tunnel(proxy, url)?;
-                    tunnel.await.with_context(|| format!("proxyconnect tcp: proxy {}", host(proxy.uri())))?
-                }
-                None => self.dial(url).await?,
-            };
-
-            let name = self.options.server_name.as_deref().unwrap_or(host(url));
-            if is_https(url) { self.start_tls(stream, name).await } else { Ok(stream) }
-        })
+        let name = self.options.server_name.as_deref().unwrap_or(host(url));
+        if is_https(url) { self.start_tls(stream, name).await } else { Ok(stream) }
     }
 
     /// As in Go, an HTTPS proxy is verified with the same CAs as the server.

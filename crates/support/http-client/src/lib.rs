@@ -22,6 +22,6 @@ pub use client::{Client, LongRunning};
 pub use connector::ClientOptions;
 pub use credentials::{Credentials, CredentialsFile, impersonation_headers};
 pub use error::{CallError, status_message};
-pub use proxy::{Proxies, proxy_from_variables};
+pub use proxy::{Proxies, exempt_from_proxies, proxy_from_variables};
 pub use tls::{TlsConfigError, add_pem_roots, has_system_bundle, system_roots, tls_config};
 pub use webhook::Webhook;

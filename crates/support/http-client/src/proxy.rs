@@ -1,6 +1,7 @@
 //! Chooses the proxy for a URL, by the rules of Go's `httpproxy` package. hyper-util's matcher has those of curl.
 
 use std::net::IpAddr;
+use std::sync::OnceLock;
 
 use http::Uri;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
@@ -8,21 +9,20 @@ use ipnet::IpNet;
 
 use crate::dial::{host, is_https, port};
 
+static CLUSTER_EXEMPTIONS: OnceLock<Vec<String>> = OnceLock::new();
+
+/// Adds entries to `NO_PROXY` for the clients that this process creates from now on. Only the first call counts.
+pub fn exempt_from_proxies(entries: Vec<String>) {
+    CLUSTER_EXEMPTIONS.get_or_init(|| entries);
+}
+
 /// A client's proxies. By default there are none.
 #[derive(Default)]
 pub struct Proxies {
     https: Option<Intercept>,
     http: Option<Intercept>,
-    /// The entries of `NO_PROXY`, in lower case.
-    exemptions: Vec<String>,
-    has_direct_fallback: bool,
-}
-
-pub(crate) enum Route<'a> {
-    Direct,
-    Proxy(&'a Intercept),
-    /// Only for HTTPS.
-    ProxyThenDirect(&'a Intercept),
+    /// The entries of `NO_PROXY`, in lower case. `None` if that variable does not apply.
+    exemptions: Option<Vec<String>>,
 }
 
 impl Proxies {
@@ -36,59 +36,47 @@ impl Proxies {
         Proxies::from_variables(&|name| std::env::var(name).ok())
     }
 
-    /// Also connects directly if the proxy fails or is slow. For destinations that never used a proxy up to version 0.2,
-    /// and which a working `NO_PROXY` therefore need not list.
-    #[must_use]
-    pub fn with_direct_fallback(self) -> Proxies {
-        Proxies { has_direct_fallback: true, ..self }
-    }
-
     /// One proxy for all HTTPS requests. `None` if the URL is invalid.
     pub(crate) fn from_url(url: &str) -> Option<Proxies> {
         Some(Proxies { https: Some(parse_proxy(url)?), ..Proxies::default() })
     }
 
     pub(crate) fn from_variables(lookup: &dyn Fn(&str) -> Option<String>) -> Proxies {
-        let no_proxy = read_variable("NO_PROXY", lookup).unwrap_or_default().to_ascii_lowercase();
+        let no_proxy = read_variable("NO_PROXY", lookup).unwrap_or_default();
+        let of_cluster = CLUSTER_EXEMPTIONS.get().into_iter().flatten().map(String::as_str);
+        let entries = no_proxy.split(',').chain(of_cluster);
         Proxies {
             https: read_proxy("HTTPS_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
             http: read_proxy("HTTP_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
-            exemptions: no_proxy.split(',').map(|entry| entry.trim().to_owned()).collect(),
-            has_direct_fallback: false,
+            exemptions: Some(entries.map(|entry| entry.trim().to_ascii_lowercase()).collect()),
         }
     }
 
-    pub(crate) fn route(&self, url: &Uri) -> Route<'_> {
-        let configured = if is_https(url) { &self.https } else { &self.http };
-        let Some(proxy) = configured else {
-            return Route::Direct;
-        };
+    /// The only way to the URL: a proxy that fails is not bypassed. `None` for a direct connection.
+    pub(crate) fn proxy_for(&self, url: &Uri) -> Option<&Intercept> {
+        let proxy = if is_https(url) { self.https.as_ref()? } else { self.http.as_ref()? };
 
         let host = host(url).to_ascii_lowercase();
         let is_local =
             host == "localhost" || parse_address(&host).is_some_and(|address| address.is_loopback());
-        if is_local || self.exemptions.iter().any(|entry| exempts(entry, &host, port(url))) {
-            return Route::Direct;
-        }
+        let is_exempt = self.exemptions.iter().flatten().any(|entry| exempts(entry, &host, port(url)));
+        if is_local || is_exempt { None } else { Some(proxy) }
+    }
 
-        // For Go, `.example.com` does not exempt `example.com`. Up to version 0.2 it did, and that must keep working.
-        let was_exempt = self.exemptions.iter().any(|entry| entry.strip_prefix('.') == Some(&host));
-        if !was_exempt && !self.has_direct_fallback {
-            Route::Proxy(proxy)
-        } else if is_https(url) {
-            Route::ProxyThenDirect(proxy)
-        } else {
-            Route::Direct
+    /// For errors: the URL's proxy without its credentials, and why it applies.
+    pub(crate) fn describe(&self, proxy: &Intercept, url: &Uri) -> String {
+        let name = format!("proxy {}:{}", proxy.uri().host().unwrap_or_default(), port(proxy.uri()));
+        if self.exemptions.is_none() {
+            return name;
         }
+        format!("{name} (NO_PROXY does not list {})", host(url))
     }
 }
 
 /// The URL of the proxy that the environment has for `url`, for a client with a connector of its own.
 pub fn proxy_from_variables(url: &Uri, lookup: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let proxy = read_variable(if is_https(url) { "HTTPS_PROXY" } else { "HTTP_PROXY" }, lookup)?;
-    if matches!(Proxies::from_variables(lookup).route(url), Route::Direct) {
-        return None;
-    }
+    Proxies::from_variables(lookup).proxy_for(url)?;
     Some(if proxy.contains("://") { proxy } else { format!("http://{proxy}") })
 }
 
@@ -107,7 +95,7 @@ fn read_variable(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<
 
 /// A matcher is the only way to hyper-util's parser, which defaults the scheme and decodes the credentials.
 fn parse_proxy(url: &str) -> Option<Intercept> {
-    Matcher::builder().https(url.to_owned()).build().intercept(&Uri::from_static("https://any"))
+    Matcher::builder().https(url.to_owned()).build_strict().ok()?.intercept(&Uri::from_static("https://any"))
 }
 
 fn parse_address(host: &str) -> Option<IpAddr> {
@@ -162,7 +150,7 @@ mod tests {
             ("A.test", "x.a.TEST", "direct"),
             ("a.test", "xa.test", "proxy"),
             (".a.test", "x.a.test", "direct"),
-            (".a.test", "a.test", "both"),
+            (".a.test", "a.test", "proxy"),
             ("*.a.test", "x.y.a.test", "direct"),
             ("*.a.test", "a.test", "proxy"),
             ("a.test:443", "a.test", "direct"),
@@ -183,12 +171,24 @@ mod tests {
                 _ => Some(String::new()),
             });
 
-            let found = match proxies.route(&format!("https://{destination}/").parse().expect("a URL")) {
-                Route::Direct => "direct",
-                Route::Proxy(_) => "proxy",
-                Route::ProxyThenDirect(_) => "both",
-            };
+            let url = format!("https://{destination}/").parse().expect("a URL");
+            let found = if proxies.proxy_for(&url).is_some() { "proxy" } else { "direct" };
             assert_eq!(found, expected, "{destination} with NO_PROXY={no_proxy}");
         }
+    }
+
+    #[test]
+    fn the_clusters_own_destinations_are_exempt_beside_no_proxy() {
+        exempt_from_proxies(vec![".svc".to_owned(), "10.43.0.0/16".to_owned()]);
+        let proxies = Proxies::from_variables(&|name| match name {
+            "HTTPS_PROXY" => Some("proxy.test:3128".to_owned()),
+            "NO_PROXY" => Some("b.test".to_owned()),
+            _ => None,
+        });
+
+        for url in ["https://s3.backup.svc", "https://10.43.0.7:9000", "https://b.test"] {
+            assert!(proxies.proxy_for(&Uri::from_static(url)).is_none(), "{url}");
+        }
+        assert!(proxies.proxy_for(&Uri::from_static("https://a.test")).is_some());
     }
 }

@@ -64,7 +64,7 @@ pub async fn client_for(
     }
 
     let proxies = match endpoint.target {
-        Target::Url { .. } => Proxies::from_env().with_direct_fallback(),
+        Target::Url { .. } => Proxies::from_env(),
         Target::Service { .. } => Proxies::default(),
     };
     let dialer = ClusterDialer {

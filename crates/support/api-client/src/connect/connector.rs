@@ -1,5 +1,6 @@
 //! Opens connections to an API server: TCP, then the kubeconfig's proxy if it has one, then TLS.
 
+use std::error::Error;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -71,16 +72,8 @@ impl Connector {
         let Some(proxy) = &self.proxy else { return dial(server, None).await };
 
         let tunnel = tokio::time::timeout(HANDSHAKE_TIMEOUT, proxy.clone().tunnel(server.clone())).await;
-        match tunnel.unwrap_or_else(|elapsed| Err(elapsed.into())) {
-            Err(error) if proxy.has_direct_fallback => {
-                let socket = dial(server, None).await.map_err(|direct| {
-                    format!("through the proxy {}: {error}; directly: {direct}", proxy.url)
-                })?;
-                tracing::warn!(proxy = %proxy.url, %error, "the proxy failed, so the API server was reached directly; add it to NO_PROXY");
-                Ok(socket)
-            }
-            tunnel => tunnel,
-        }
+        let tunnel = tunnel.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        tunnel.map_err(|error| proxy.describe_failure(&server, &*error).into())
     }
 }
 
@@ -110,17 +103,17 @@ pub(super) struct Proxy {
     /// User name and password.
     credentials: Option<(String, String)>,
     tls: Option<TlsConnector>,
-    has_direct_fallback: bool,
+    is_from_environment: bool,
 }
 
 impl Proxy {
-    /// A proxy from the environment.
-    pub(super) fn with_direct_fallback(url: &str, tls: &ClientConfig) -> Option<Self> {
+    /// Like [`Proxy::new`], for the value of a variable such as `HTTPS_PROXY`.
+    pub(super) fn from_environment(url: &str, tls: &ClientConfig) -> Option<Self> {
         let Some(proxy) = Self::new(url, tls) else {
             tracing::warn!("ignoring the environment's proxy: it is not an http, https or socks5 URL");
             return None;
         };
-        Some(Self { has_direct_fallback: true, ..proxy })
+        Some(Self { is_from_environment: true, ..proxy })
     }
 
     /// `None` if the URL is invalid. As in client-go, an HTTPS proxy is verified with the cluster's TLS configuration.
@@ -147,7 +140,20 @@ impl Proxy {
         });
 
         let url = format!("{scheme}://{host}:{}", url.port_u16().unwrap_or(default_port)).parse().ok()?;
-        Some(Self { url, credentials, tls, has_direct_fallback: false })
+        Some(Self { url, credentials, tls, is_from_environment: false })
+    }
+
+    fn describe_failure(&self, server: &Uri, error: &(dyn Error + 'static)) -> String {
+        let mut text = format!("proxy {}", self.url);
+        if self.is_from_environment {
+            let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
+            text = format!("{text} (NO_PROXY does not list {host})");
+        }
+
+        for cause in std::iter::successors(Some(error), |&error| error.source()) {
+            text = format!("{text}: {cause}");
+        }
+        text
     }
 
     fn tunnel(self, server: Uri) -> BoxFuture<'static, Result<TokioIo<Socket>, BoxError>> {

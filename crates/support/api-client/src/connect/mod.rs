@@ -20,6 +20,7 @@ use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
+pub use http_client::exempt_from_proxies;
 use instrumentation::Component;
 use kube::client::Body;
 use offload::Mutex;
@@ -289,7 +290,7 @@ impl ConnectionPool {
             || ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned());
         let proxy = match (&endpoint.proxy_url, &endpoint.environment_proxy) {
             (Some(url), _) => Some(Proxy::new(url, &tls).ok_or_else(invalid)?),
-            (None, Some(url)) => Proxy::with_direct_fallback(url, &tls),
+            (None, Some(url)) => Proxy::from_environment(url, &tls),
             (None, None) => None,
         };
 

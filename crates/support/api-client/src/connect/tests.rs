@@ -62,7 +62,10 @@ impl Fixture {
         let clients =
             crate::clients::ClientAuthenticator::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
         let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
-        let config = rustls::ServerConfig::builder().with_client_cert_verifier(clients.verifier());
+        let config = rustls::ServerConfig::builder_with_provider(trust::crypto_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_client_cert_verifier(clients.verifier());
         let config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");
         let acceptor = TlsAcceptor::from(Arc::new(config));
         let (address, listener) = listen().await;
@@ -359,7 +362,7 @@ async fn tools_reach_and_verify_servers_as_kubectl_does() {
 }
 
 #[tokio::test]
-async fn the_environments_proxy_is_tried_before_a_direct_connection() {
+async fn the_environments_proxy_is_not_bypassed_when_it_fails() {
     let fixture = Fixture::start().await;
     let (proxy, listener) = listen().await;
     let variables = |name: &str| (name == "https_proxy").then(|| proxy.to_string());
@@ -373,5 +376,6 @@ async fn the_environments_proxy_is_tried_before_a_direct_connection() {
 
     let refuse = async { drop(listener.accept().await.expect("a connection")) };
     let (response, ()) = tokio::join!(get(&client), refuse);
-    assert_eq!(response.expect("a response"), "Bearer t");
+    let error = format!("{:?}", response.expect_err("no tunnel"));
+    assert!(error.contains(&format!("proxy http://{proxy}/ (NO_PROXY does not list 127.0.0.1)")), "{error}");
 }

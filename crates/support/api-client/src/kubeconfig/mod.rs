@@ -92,8 +92,7 @@ pub struct Endpoint {
     pub tls_server_name: Option<String>,
     /// The proxy to connect through. It may hold a password.
     pub proxy_url: Option<String>,
-    /// Used without a `proxy_url`. If it fails, the connection is direct: versions up to 0.3 ignored the environment's proxy, so
-    /// existing values of `NO_PROXY` may not list the server.
+    /// The proxy that the environment has for the server. It is used without a `proxy_url`.
     pub environment_proxy: Option<String>,
     /// Further servers of the cluster.
     pub failover: Option<std::sync::Arc<crate::failover::Failover>>,

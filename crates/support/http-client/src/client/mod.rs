@@ -103,7 +103,11 @@ impl Client {
             let Ok(result) = tokio::time::timeout(timeout, self.send_buffered(request)).await else {
                 // The server may be gone, and each of its other connections would cost a call too.
                 self.close_idle_connections();
-                return Err(CallError::Timeout(describe_request(request)));
+                let mut described = describe_request(request);
+                if let Some(proxy) = self.connector.describe_proxy(request.uri()) {
+                    described = format!("{described} through {proxy}");
+                }
+                return Err(CallError::Timeout(described));
             };
 
             result.map_err(|error| {

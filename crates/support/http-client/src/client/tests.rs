@@ -159,19 +159,24 @@ async fn a_socks_proxy_resolves_the_name() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_proxy_is_bypassed_only_with_the_fallback() {
-    let proxies = || Proxies::from_url("proxy.test:3128").expect("a proxy");
-    let (client, network) = set_up(proxies());
-    call(&client, Method::GET, "https://a.test/").await.expect_err("no tunnel");
-    assert_eq!(network.connections.len(), 1);
+async fn a_proxy_that_is_silent_or_refuses_is_not_bypassed() {
+    let variables =
+        |name: &str| (name == "HTTPS_PROXY").then(|| "http://a:sesame@proxy.test:3128".to_owned());
+    for response in ["", "HTTP/1.1 502 Bad Gateway\r\n\r\n"] {
+        let (client, mut network) = set_up(Proxies::from_variables(&variables));
+        let proxy = async {
+            let mut stream = network.accept("proxy.test:3128").await;
+            read_until(&mut stream, b"\r\n\r\n").await;
+            stream.write_all(response.as_bytes()).await.expect("written");
+            stream
+        };
+        let (_stream, outcome) = tokio::join!(proxy, call(&client, Method::GET, "https://a.test/"));
 
-    let (client, mut network) = set_up(proxies().with_direct_fallback());
-    let server = async {
-        let _silent = network.accept("proxy.test:3128").await;
-        let stream = network.accept("a.test:443").await;
-        respond(&mut network.start_tls(stream).await, "one").await;
-    };
-    assert_eq!(tokio::join!(server, call(&client, Method::GET, "https://a.test/")).1, Ok("one".into()));
+        let error = outcome.expect_err("no tunnel").to_string();
+        assert!(error.contains("proxy proxy.test:3128 (NO_PROXY does not list a.test)"), "{error}");
+        assert!(!error.contains("sesame"), "{error}");
+        assert!(network.connections.is_empty(), "the server was dialled");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,9 +10,3 @@ pub const INIT_CONTAINER_RESIZE: &str = "InPlacePodVerticalScalingInitContainers
 
 /// What Skiff's kubelet declares. The API requires the list to be sorted.
 pub const OF_KUBELET: [&str; 3] = [POD_LEVEL_RESIZE, INIT_CONTAINER_RESIZE, RESTART_ALL_CONTAINERS];
-
-/// Whether a node runs a release of Skiff from before features were declared. Such a kubelet resizes pod-level
-/// resources, and does not prepare the ResourceClaims of extended resources.
-pub fn is_earlier_skiff(kubelet_version: &str, declared_count: usize) -> bool {
-    declared_count == 0 && kubelet_version.contains("+skiff-")
-}

@@ -17,17 +17,9 @@ use crate::volumes::{PROVISIONED_BY, annotation};
 pub const PROVISIONER: &str = "rancher.io/local-path";
 /// The Node annotation with the base directory.
 pub const DIRECTORY: &str = "local-path.skiff.dev/folder";
-/// The Node annotation by which a kubelet says that it creates the directories of `local` PVs. Up to 0.2.0, kubelets create
-/// only those of hostPath PVs. The value is the kubelet's version, since the annotation outlives a downgrade.
-pub const LOCAL_VOLUMES: &str = "local-path.skiff.dev/local-volumes";
-/// The Node annotation by which a kubelet says that it records a volume's first use; see [`crate::volume_data`]. Up to 0.4.0,
-/// kubelets do not. The value is the kubelet's version.
-pub const RECORDS_USE: &str = "local-path.skiff.dev/records-use";
-/// The PV annotation with the UID of the PVC for which it was provisioned on such a node. While that PVC shows no use, there was none.
+/// The PV annotation with the UID of the PVC for which it was provisioned. While that PVC shows no use, there was none; see
+/// [`crate::volume_data`].
 pub const TRACKED_BY: &str = "local-path.skiff.dev/tracked-by";
-/// The Node annotation by which a kubelet says that it honors [`SIZE_ENFORCED`]. Up to 0.4.0, kubelets do not. The value is the
-/// kubelet's version.
-pub const ENFORCES_SIZES: &str = "local-path.skiff.dev/enforces-sizes";
 /// The StorageClass parameter that asks for enforced sizes: `true` or `false`.
 pub const ENFORCE_SIZE: &str = "enforceSize";
 /// The annotation of a PV that no pod may use without a quota of its capacity.
@@ -101,21 +93,6 @@ pub fn directory(node: &Node) -> Option<&str> {
     node.metadata.annotations.as_ref()?.get(DIRECTORY).map(String::as_str)
 }
 
-/// Whether the node has the annotation [`LOCAL_VOLUMES`] from its current kubelet.
-pub fn supports_local_volumes(node: &Node) -> bool {
-    is_from_current_kubelet(node, LOCAL_VOLUMES)
-}
-
-/// Whether the node has the annotation [`RECORDS_USE`] from its current kubelet.
-pub fn records_use(node: &Node) -> bool {
-    is_from_current_kubelet(node, RECORDS_USE)
-}
-
-/// Whether the node has the annotation [`ENFORCES_SIZES`] from its current kubelet.
-pub fn enforces_sizes(node: &Node) -> bool {
-    is_from_current_kubelet(node, ENFORCES_SIZES)
-}
-
 /// Whether a class asks for enforced sizes; `None` if its parameter is invalid.
 pub fn wants_enforced_size(class: &StorageClass) -> Option<bool> {
     let value = class.parameters.as_ref().and_then(|parameters| parameters.get(ENFORCE_SIZE));
@@ -136,11 +113,6 @@ pub fn inherit_class_settings(class: &StorageClass, volume: &mut PersistentVolum
             .get_or_insert_default()
             .insert(SIZE_ENFORCED.to_owned(), "true".to_owned());
     }
-}
-
-fn is_from_current_kubelet(node: &Node, key: &str) -> bool {
-    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
-    info.is_some_and(|info| annotation(&node.metadata, key) == Some(info.kubelet_version.as_str()))
 }
 
 /// The name of the PV that is provisioned for a PVC.

@@ -147,7 +147,7 @@ impl Controller {
         let problem = self.addons.get(TRAEFIK).and_then(|addon| addon.problems.first());
         let Some(traefik) = &mut self.traefik else { return Ok(()) };
         if problem.is_some_and(|problem| problem.reason == "ManifestSuperseded") {
-            return traefik.undo_downgrade();
+            return Ok(());
         }
 
         traefik.report_image(&self.events);

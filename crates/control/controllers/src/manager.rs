@@ -174,12 +174,10 @@ fn start_certificates(context: &Context, informers: &Informers, config: &Config)
         authorities.extend(names.map(|name| (name, authority.clone())));
     }
 
-    let signer_context = config.context_for(context, "certificatesigningrequest-signing-controller");
     if let Some(context) = config.context_for(context, "certificatesigningrequest-approving-controller") {
-        let own_signer = signer_context.is_some() && authorities.contains_key(certificates::KUBELET_SERVING);
-        certificates::approver::start(&context, informers, config.api_servers.clone(), own_signer);
+        certificates::approver::start(&context, informers, config.api_servers.clone());
     }
-    if let Some(context) = signer_context
+    if let Some(context) = config.context_for(context, "certificatesigningrequest-signing-controller")
         && !authorities.is_empty()
     {
         certificates::signer::start(&context, informers, authorities);

@@ -85,7 +85,6 @@ pub(crate) fn shortfall(shortfall: &Shortfall) -> Cause {
         Shortfall::Pool(text) => {
             Cause::new(Quoted::new(text)).fix("Check the DRA driver that publishes this pool.")
         }
-        Shortfall::OldKubelet => Cause::new(Quoted::new(shortfall.reason())).fix("Upgrade the node."),
         Shortfall::SearchLimit => {
             Cause::new(Quoted::new(shortfall.reason())).fix("Use fewer requests, or narrower selectors.")
         }

@@ -32,10 +32,6 @@ fn stored_problems_of_a_node_are_known() {
 
 #[test]
 fn annotations_of_local_volumes_are_read() {
-    let node = parse_node(NODE);
-    assert!(local_path::records_use(&node));
-    assert!(local_path::enforces_sizes(&node));
-
     let volume: PersistentVolume = serde_json::from_str(VOLUME).expect("a PV");
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()).expect("a PVC");
     assert!(local_path::is_size_enforced(&volume));

@@ -19,8 +19,8 @@ use crate::crds::parse_table;
 pub(super) const RELEASE_HASH: &str = "skiff.dev/release-hash";
 pub(super) const SETTINGS_HASH: &str = "skiff.dev/settings-hash";
 pub(super) const ATTEMPT: &str = "skiff.dev/attempt";
-/// The variable that leads run.sh to the arguments with values. Jobs of release 0.3.0 lack it.
-pub(super) const PRIVATE_ARGUMENTS: &str = "PRIVATE_ARGUMENTS";
+/// The variable that leads run.sh to the arguments with values.
+const PRIVATE_ARGUMENTS: &str = "PRIVATE_ARGUMENTS";
 
 /// A run of Helm that is about to start.
 pub(super) struct Attempt<'a> {

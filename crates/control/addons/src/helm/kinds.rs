@@ -36,7 +36,7 @@ impl Availability {
                 "the CRDs of helm.cattle.io lack the label skiff.dev/helm-controller=true, so they are another controller's",
             ),
             Self::UnguardedServer => {
-                Some("another API server does not check who writes HelmCharts; upgrade all servers")
+                Some("another API server, such as upstream's, does not check who writes HelmCharts; stop it")
             }
         }
     }

@@ -5,7 +5,7 @@ use api_machinery::value_ext::ValueExt;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 
-use super::attempt::{ATTEMPT, PRIVATE_ARGUMENTS, RELEASE_HASH, SETTINGS_HASH};
+use super::attempt::{ATTEMPT, RELEASE_HASH, SETTINGS_HASH};
 use super::chart::true_condition;
 use super::plan::JobState;
 
@@ -69,22 +69,6 @@ impl ObservedJob {
         !self.job.is_null() && self.pods.iter().all(|pod| pod.str_at("/spec/nodeName").is_empty())
     }
 
-    /// Whether it is a Job of release 0.3.0 that could still start on any node, or that has succeeded and shows values or a
-    /// URL's credentials. One that has failed stays: deleting it would start another attempt, beyond the `backOffLimit`.
-    pub fn is_unsafe_to_keep(&self, state: JobState) -> bool {
-        let container = &self.pod_spec()["containers"][0];
-        let is_current =
-            container.array_field("env").iter().any(|variable| variable["name"] == PRIVATE_ARGUMENTS);
-        if self.job.is_null() || is_current {
-            return false;
-        }
-
-        let mut arguments = container.array_field("args").iter().map(ValueExt::str_or_empty);
-        let shows_values =
-            arguments.any(|argument| argument.starts_with("--set") || argument.contains(['@', '?']));
-        state == JobState::Starting || (shows_values && self.applied_hash().is_some())
-    }
-
     pub fn has_failed(&self) -> bool {
         true_condition(&self.job, "Failed").is_some()
     }
@@ -127,41 +111,4 @@ fn summarize(output: &str) -> String {
 
     let start = text.ceil_char_boundary(text.len().saturating_sub(MAX_OUTPUT_BYTES));
     text[start..].to_owned()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use serde_json::json;
-
-    use super::*;
-
-    fn job(variable: &str, argument: &str, end: &str) -> ObservedJob {
-        let container = json!({"env": [{"name": variable}], "args": ["install", argument]});
-        let job = json!({
-            "metadata": {"annotations": {RELEASE_HASH: "a"}},
-            "spec": {"template": {"spec": {"containers": [container]}}},
-            "status": {"conditions": [{"type": end, "status": "True"}]},
-        });
-        ObservedJob { job, pods: Vec::new() }
-    }
-
-    #[test]
-    fn a_job_of_the_previous_release_is_removed_unless_that_would_run_helm_again() {
-        let finished = JobState::Finished { ago: Duration::ZERO };
-        let cases = [
-            (job("HOME", "repo/a", ""), JobState::Starting, true),
-            (job("HOME", "--set=a=1", "Complete"), finished, true),
-            (job("HOME", "https://robot:sesame@charts.example/a.tgz", "Complete"), finished, true),
-            (job("HOME", "repo/a", "Complete"), finished, false),
-            (job("HOME", "--set=a=1", "Failed"), finished, false),
-            (job("HOME", "--set=a=1", ""), JobState::Running, false),
-            (job(PRIVATE_ARGUMENTS, "--set-file=a=b", "Complete"), finished, false),
-            (job(PRIVATE_ARGUMENTS, "repo/a", ""), JobState::Starting, false),
-        ];
-        for (observed, state, expected) in cases {
-            assert_eq!(observed.is_unsafe_to_keep(state), expected, "{}", observed.job);
-        }
-    }
 }

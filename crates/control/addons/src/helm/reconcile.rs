@@ -132,10 +132,6 @@ impl Reconciler {
         if !is_deleting && let Some(hash) = job.applied_hash() {
             chart::update_status(client, chart, json!({"appliedHash": hash, "lastFailure": null})).await?;
         }
-        if job.is_unsafe_to_keep(job_state) {
-            workspace.delete_job().await?;
-            return Ok(Outcome::Continue { report: None, after: POLL_INTERVAL });
-        }
         let failure = self.record_failure(chart, &workspace, &job).await?;
 
         let mut inputs =

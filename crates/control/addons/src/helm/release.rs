@@ -13,7 +13,9 @@ use crate::api::ObjectClient;
 
 /// A Job labels the revision that it creates with its number. Later revisions inherit labels, so a plain mark would not do.
 pub(super) const REVISION_LABEL: &str = "skiff.dev/revision";
-/// The ID of the chart whose Job created a revision. Charts in two namespaces may name the same release. Jobs of 0.3.0 set none.
+/// The ID of the chart whose Job created a revision. Charts in two namespaces may name the same release.
+///
+/// Stored data: the Jobs of an earlier release set none.
 pub(super) const CHART_LABEL: &str = "skiff.dev/installed-by";
 /// Helm's own limit, which it enforces only in upgrades.
 const MAX_HISTORY: usize = 10;

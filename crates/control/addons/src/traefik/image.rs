@@ -9,8 +9,6 @@ use super::value_tree::{take, text};
 
 /// The newest patch release. The tests run whichever version they can install, under this name or their own.
 pub const DEFAULT_IMAGE: &str = "traefik:v3.7.20";
-/// The default of Skiff 0.3 and 0.4, whose servers apply it without looking at what runs.
-const FORMER_DEFAULT_VERSION: [u64; 3] = [3, 7, 1];
 /// On the namespace `kube-system`: the image that an imported cluster ran. The key numbers the format.
 pub const IMPORTED_IMAGE: &str = "skiff.dev/imported-traefik-image.v1";
 
@@ -63,10 +61,6 @@ pub fn compare_versions(image: &str, other: &str) -> Option<Ordering> {
 
 pub(super) fn is_outdated(image: &str) -> bool {
     compare_versions(image, DEFAULT_IMAGE) == Some(Ordering::Less)
-}
-
-pub(super) fn is_former_default(image: &str) -> bool {
-    Reference::parse(image).version().is_some_and(|version| version == FORMER_DEFAULT_VERSION)
 }
 
 /// The image to run if nothing pins a version. `current` is the one that runs, or ran last.

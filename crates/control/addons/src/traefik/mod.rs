@@ -11,7 +11,6 @@ mod value_tree;
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_client::ObjectKey;
@@ -38,10 +37,6 @@ const TEMPLATE: &str = include_str!("manifest.yaml");
 const MARKER: &[u8] = b"# Managed by Skiff";
 const RAISE_TAG: &str = "raise or remove image.tag in the HelmChartConfig kube-system/traefik";
 const CLAIMS: &str = "/api/v1/namespaces/kube-system/persistentvolumeclaims";
-/// The chart's second label, as it stands in the manifest. NetworkPolicies and Services select Traefik's pods by it.
-const INSTANCE_LABEL: &str = ", app.kubernetes.io/instance: traefik-kube-system";
-/// Another server's clock may be ahead, so one touch of the manifest may not be enough.
-const TOUCH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// What the packaged Traefik would make of a HelmChartConfig.
 pub struct TraefikPreview {
@@ -109,10 +104,6 @@ fn is_packaged_crd(crd: &Metadata) -> bool {
         && !crd.annotations.contains_key(ADDON_KEY)
 }
 
-fn is_of_release_without_label(workload: &Value) -> bool {
-    workload["spec"]["template"]["metadata"]["labels"]["app.kubernetes.io/instance"] != "traefik-kube-system"
-}
-
 pub(crate) struct Traefik {
     client: ObjectClient,
     directory: PathBuf,
@@ -124,11 +115,6 @@ pub(crate) struct Traefik {
     reported_notice: Option<(ImageNotice, Instant)>,
     /// Whether pods of [`pull`] may be left.
     may_have_pullers: bool,
-    /// Whether the manifest has a newer image than the one that a server of an earlier release has applied.
-    is_downgraded: bool,
-    touched_at: Option<Instant>,
-    /// Whether release 0.3 has created the pods, without [`INSTANCE_LABEL`]. An upgrade must not replace them.
-    lacks_instance_label: bool,
     /// The HelmChartConfig of the last refresh, and what of it has no effect.
     config: Option<Value>,
     config_problem: Option<String>,
@@ -145,9 +131,6 @@ impl Traefik {
             image_notice: None,
             reported_notice: None,
             may_have_pullers: true,
-            is_downgraded: false,
-            touched_at: None,
-            lacks_instance_label: false,
             config: None,
             config_problem: None,
         };
@@ -166,7 +149,6 @@ impl Traefik {
         self.config = self.read_config().await?;
         self.config_problem = None;
         self.workload = self.read_workload().await?;
-        self.is_downgraded = false;
 
         let path = manifest_path(&self.directory);
         if self.is_taken_over() || path.with_added_extension("skip").is_present() {
@@ -177,7 +159,6 @@ impl Traefik {
             return Ok(());
         }
         if !self.has_crds {
-            self.lacks_instance_label = self.workload.as_ref().is_some_and(is_of_release_without_label);
             self.install_crds().await.context("cannot install the CRDs")?;
             self.has_crds = true;
         }
@@ -192,10 +173,7 @@ impl Traefik {
             }
         };
 
-        let mut plain = plain_manifest(&self.choose_image(&ImageValues::take(&mut values.clone())).await?);
-        if self.lacks_instance_label {
-            plain = plain.replace(INSTANCE_LABEL, "");
-        }
+        let plain = plain_manifest(&self.choose_image(&ImageValues::take(&mut values.clone())).await?);
         if self.config.is_none() {
             return self.write_manifest(&plain);
         }
@@ -230,11 +208,8 @@ impl Traefik {
 
     async fn choose_unpinned_image(&mut self, values: &ImageValues) -> Result<String> {
         let live = self.live_image().map(str::to_owned);
-        // What ran before the workload was deleted, or before an earlier release overwrote it, is still in the manifest.
-        let current = match &live {
-            Some(live) if !image::is_former_default(live) => Some(live.clone()),
-            _ => self.image_in_manifest()?,
-        };
+        // What ran before the workload was deleted is still in the manifest.
+        let current = if live.is_some() { live.clone() } else { self.image_in_manifest()? };
         let namespace = self.client.get_metadata("/api/v1/namespaces/kube-system").await?.unwrap_or_default();
         let imported = namespace.annotations.get(IMPORTED_IMAGE).map(String::as_str);
 
@@ -258,7 +233,6 @@ impl Traefik {
             }
         }
 
-        self.is_downgraded = image::is_former_default(&live);
         Ok(base)
     }
 
@@ -282,19 +256,6 @@ impl Traefik {
             self.may_have_pullers = false;
         }
         Ok(())
-    }
-
-    /// Makes this server's manifest the newest again, if that of a server with the former default has superseded it.
-    pub fn undo_downgrade(&mut self) -> Result<()> {
-        if !self.is_downgraded || self.touched_at.is_some_and(|time| time.elapsed() < TOUCH_INTERVAL) {
-            return Ok(());
-        }
-        self.touched_at = Some(Instant::now());
-
-        let path = manifest_path(&self.directory);
-        let touched =
-            offload::fs::read(&path).and_then(|bytes| host::files::write_atomic(&path, &bytes, 0o600));
-        touched.with_context(|| format!("cannot write {}", path.display()))
     }
 
     /// The Deployment or DaemonSet. After a change of kind there are both for a while, and the younger one stays.

@@ -302,7 +302,7 @@ async fn the_crds_of_another_controller_are_left_alone() {
 }
 
 #[tokio::test]
-async fn there_are_no_helm_charts_while_an_older_server_would_admit_them_unchecked() {
+async fn there_are_no_helm_charts_while_another_server_would_admit_them_unchecked() {
     let cluster = Cluster::new().await;
     let metadata = json!({"name": "old", "labels": {"apiserver.kubernetes.io/identity": "kube-apiserver"}});
     let lease = json!({"metadata": metadata, "spec": {"renewTime": rfc3339_micro(Clock::system().now())}});

@@ -9,7 +9,7 @@ use crate::{Cluster, Server, TRAEFIK};
 
 const PODS: &str = "/api/v1/namespaces/kube-system/pods";
 const IMAGE: &str = "/spec/template/spec/containers/0/image";
-const FORMER_DEFAULT: &str = "traefik:v3.7.1";
+const OLDER: &str = "traefik:v3.7.1";
 const NEWER: &str = "rancher/mirrored-library-traefik:3.99.0";
 
 impl Cluster {
@@ -39,7 +39,7 @@ impl Cluster {
 #[tokio::test]
 async fn the_default_replaces_only_an_older_version() {
     let cluster = Cluster::new().await;
-    cluster.install("s", FORMER_DEFAULT).await;
+    cluster.install("s", OLDER).await;
     let server = cluster.start_with_default("s");
     cluster.runs(DEFAULT_TRAEFIK_IMAGE).await;
     server.stop().await;
@@ -67,29 +67,12 @@ async fn a_pin_lowers_the_version_and_is_reported() {
 #[tokio::test]
 async fn a_manifest_of_the_user_with_an_old_image_is_reported() {
     let cluster = Cluster::new().await;
-    cluster.install("s", FORMER_DEFAULT).await;
+    cluster.install("s", OLDER).await;
     let manifest = std::fs::read_to_string(cluster.path("s/traefik.yaml")).expect("the manifest");
     cluster.write("s/traefik.yaml", manifest.split_once('\n').expect("a first line").1);
 
     let _server = cluster.start_with_default("s");
     cluster.event("change it in your own traefik.yaml").await;
-}
-
-#[tokio::test]
-async fn a_server_of_an_earlier_release_does_not_keep_the_last_word() {
-    let cluster = Cluster::new().await;
-    let _upgraded = cluster.start_with_default("upgraded");
-    cluster.runs(DEFAULT_TRAEFIK_IMAGE).await;
-
-    // Its file is the newest, as after a change of the HelmChartConfig.
-    let manifest = std::fs::read_to_string(cluster.path("upgraded/traefik.yaml")).expect("the manifest");
-    let own =
-        manifest.split_once('\n').expect("a first line").1.replace(DEFAULT_TRAEFIK_IMAGE, FORMER_DEFAULT);
-    cluster.write("earlier/traefik.yaml", &own);
-    let _earlier = cluster.start("earlier", &[], None);
-
-    cluster.event("earlier/traefik.yaml: not applied, because server \"upgraded\" has a newer version").await;
-    cluster.runs(DEFAULT_TRAEFIK_IMAGE).await;
 }
 
 #[tokio::test]
@@ -105,7 +88,7 @@ async fn the_first_server_keeps_the_imported_image() {
 #[tokio::test]
 async fn an_upgrade_stops_no_pod_before_its_node_has_the_new_image() {
     let cluster = Cluster::new().await;
-    cluster.install("s", FORMER_DEFAULT).await;
+    cluster.install("s", OLDER).await;
     cluster.send("PATCH", &format!("{TRAEFIK}/scale"), r#"{"spec": {"replicas": 4}}"#).await;
 
     let spec = json!({"nodeName": "a", "serviceAccountName": "traefik", "containers": [{"name": "c", "image": "i"}]});
@@ -117,7 +100,7 @@ async fn an_upgrade_stops_no_pod_before_its_node_has_the_new_image() {
 
     let _server = cluster.start_with_default("s");
     cluster.event("until these nodes have that image: a;").await;
-    assert_eq!(cluster.send("GET", TRAEFIK, "").await.str_at(IMAGE), FORMER_DEFAULT);
+    assert_eq!(cluster.send("GET", TRAEFIK, "").await.str_at(IMAGE), OLDER);
 
     let pullers = format!("{PODS}?labelSelector=app.kubernetes.io%2Fname%3Dtraefik-pull");
     let puller = cluster.send("GET", &pullers, "").await["items"][0].take();

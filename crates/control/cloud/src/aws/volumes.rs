@@ -359,14 +359,6 @@ impl Aws {
         match found.await {
             Ok(mut found) => Ok(found.pop()),
             Err(failure) if failure.code == "InvalidVolumeModification.NotFound" => Ok(None),
-            // An IAM policy that was written for version 0.2 lacks this action.
-            Err(failure) if matches!(failure.error, ProviderError::Forbidden(_)) => {
-                tracing::warn!(
-                    volume = handle,
-                    "a resize may finish too early: allow ec2:DescribeVolumesModifications"
-                );
-                Ok(None)
-            }
             Err(failure) => Err(failure.into()),
         }
     }

@@ -442,7 +442,7 @@ async fn a_resize_waits_for_the_state_of_its_modification() {
         (in_state("modifying"), Some(Progress::Pending)),
         (in_state("optimizing"), Some(Progress::Done(9))),
         (Fault::Refuse(400, None, error("InvalidVolumeModification.NotFound")), Some(Progress::Done(9))),
-        (Fault::Refuse(403, None, error("UnauthorizedOperation")), Some(Progress::Done(9))),
+        (Fault::Refuse(403, None, error("UnauthorizedOperation")), None),
         (in_state("failed"), None),
     ] {
         moto.fail("DescribeVolumesModifications", [response]);

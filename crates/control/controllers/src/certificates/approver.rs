@@ -48,12 +48,11 @@ struct Approver {
     server_node: Option<String>,
     /// The names of the API server in this process.
     own_names: BTreeSet<String>,
-    own_signer: bool,
     events: Recorder,
 }
 
-/// Starts the approver. `own_signer` says that this process signs what is approved.
-pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, own_signer: bool) {
+/// Starts the approver.
+pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers) {
     let queue: WorkQueue<String> = WorkQueue::new();
     let keys = queue.clone();
     informers.certificate_requests.on_change(move |change| {
@@ -87,7 +86,6 @@ pub fn start(context: &Context, informers: &Informers, api_servers: ApiServers, 
         server_node: api_servers.node_name.clone(),
         own_names: api_servers.names.iter().map(|name| normalize(name)).collect_btree(),
         api_servers: Arc::new(Mutex::new(ApiServerNames::new(api_servers))),
-        own_signer,
         events: Recorder::new(context, "certificate-controller", None),
     };
 
@@ -210,7 +208,7 @@ fn decide_kubelet_serving(
     }
 
     let all_listed = csr.dns_names.iter().all(|name| is_listed(node, name))
-        && csr.addresses.iter().all(|address| address.is_loopback() || is_listed(node, &address.to_string()));
+        && csr.addresses.iter().all(|address| is_listed(node, &address.to_string()));
     if all_listed { Verdict::Approve(SERVING) } else { Verdict::Leave }
 }
 
@@ -243,7 +241,6 @@ impl Approver {
             nodes: self.nodes.list(),
             services: requested_hosts(csr).flat_map(|host| self.services_by_host.get(&host)).collect(),
             service_ranges: ranges.filter_map(|range| range.parse().ok()).collect(),
-            signer_omits_loopback: self.own_signer,
         }
     }
 

@@ -4,7 +4,7 @@
 //! and clients tell them apart by subject alternative names alone.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use api_machinery::names::is_dns1123_subdomain;
@@ -26,8 +26,6 @@ pub(super) struct NamesInUse {
     /// At least those that have one of the CSR's [`requested_hosts`].
     pub services: Vec<Arc<Service>>,
     pub service_ranges: Vec<Range>,
-    /// Whether the signer is known to leave loopback addresses out.
-    pub signer_omits_loopback: bool,
 }
 
 /// One spelling for all that TLS clients treat as the same host.
@@ -66,13 +64,7 @@ impl NamesInUse {
             }
         }
 
-        // Older agents request exactly their name, their address and 127.0.0.1, and must still be able to renew.
-        let older_agent =
-            self.signer_omits_loopback && csr.dns_names.iter().eq([node]) && csr.addresses.len() == 2;
         for &address in &csr.addresses {
-            if older_agent && address == Ipv4Addr::LOCALHOST {
-                continue;
-            }
             if let Some(reason) = self.address_conflict(node, address) {
                 return Some(format!("{address} {reason}"));
             }

@@ -292,7 +292,7 @@ impl Signer {
         usages: &[String],
         authority: &Authority,
     ) -> anyhow::Result<CertificateSigningRequest> {
-        // With a loopback address, a node's certificate would pass for that of the API server.
+        // For 0.5: its approver accepts a loopback address, with which a node's certificate would pass for the API server's.
         let reason = condition(request, "Approved").and_then(|approved| approved.reason.as_deref());
         if request.spec.signer_name == KUBELET_SERVING && reason == Some(AUTO_APPROVED) {
             csr.omit_loopback();

@@ -281,7 +281,6 @@ fn names_of_others_are_not_approved_although_the_node_lists_them() {
         nodes: vec![other.into(), node_listing("a.b", &[]).into()],
         services: vec![service.into()],
         service_ranges: vec!["10.43.0.0/16".parse().unwrap()],
-        signer_omits_loopback: true,
         ..NamesInUse::default()
     };
     let verdict = |node: &str, names: &[&str]| {
@@ -305,7 +304,8 @@ fn names_of_others_are_not_approved_although_the_node_lists_them() {
     for name in node_names.split(' ') {
         assert!(matches!(verdict(name, &[name]), Verdict::Conflict(_)), "{name}");
     }
-    for names in [&["a"][..], &["a", "a.example.com", "192.0.2.1"], &["a", "192.0.2.1", "127.0.0.1"]] {
+    assert!(matches!(verdict("a", &["a", "192.0.2.1", "127.0.0.1"]), Verdict::Conflict(_)));
+    for names in [&["a"][..], &["a", "a.example.com", "192.0.2.1"]] {
         assert!(matches!(verdict("a", names), Verdict::Approve(_)), "{names:?}");
     }
 }
@@ -338,10 +338,10 @@ fn a_second_common_name_is_not_approved() {
 
 #[test]
 fn loopback_is_omitted_from_the_encoded_names() {
-    let mut older = csr("system:node:a", "system:nodes", &["a", "127.0.0.1", "192.0.2.1", "2001:db8::1"]);
-    older.omit_loopback();
+    let mut request = csr("system:node:a", "system:nodes", &["a", "127.0.0.1", "192.0.2.1", "2001:db8::1"]);
+    request.omit_loopback();
     let expected = csr("system:node:a", "system:nodes", &["a", "192.0.2.1", "2001:db8::1"]);
-    assert_eq!(older.alternatives, expected.alternatives);
+    assert_eq!(request.alternatives, expected.alternatives);
 }
 
 #[test]

@@ -25,8 +25,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use pod_rules::local_path::{
-    PROVISIONER, Removal, awaits_removal_from, directory, enforces_sizes, is_local_path, reclaiming_node,
-    removal_key, removals,
+    PROVISIONER, Removal, awaits_removal_from, directory, is_local_path, reclaiming_node, removal_key,
+    removals,
 };
 use pod_rules::size_enforcement;
 use pod_rules::volumes::{self, annotation};
@@ -222,8 +222,7 @@ fn has_same_directory_and_removals(old: &Node, new: &Node) -> bool {
 
 fn has_same_size_checks(old: &Node, new: &Node) -> bool {
     let is_unchanged = |key| annotation(&old.metadata, key) == annotation(&new.metadata, key);
-    enforces_sizes(old) == enforces_sizes(new)
-        && size_enforcement::keys(old).chain(size_enforcement::keys(new)).all(is_unchanged)
+    size_enforcement::keys(old).chain(size_enforcement::keys(new)).all(is_unchanged)
 }
 
 fn removals_done(node: &Node) -> usize {
@@ -265,11 +264,6 @@ impl Provisioner {
 
                 if let Some(note) = class.as_deref().and_then(plan::ignored_parameters) {
                     report(EventType::Warning, "IgnoredParameters", note);
-                }
-                if let (Some(class), Some(node)) = (&class, &node)
-                    && let Some(note) = plan::host_path_fallback(&claim, class, node)
-                {
-                    report(EventType::Warning, "HostPathVolume", note);
                 }
                 let note = format!("Successfully provisioned volume {name}");
                 report(EventType::Normal, "ProvisioningSucceeded", note);

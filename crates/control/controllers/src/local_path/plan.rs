@@ -85,8 +85,8 @@ pub(super) fn claim_step(
         return ClaimStep::Nothing;
     }
 
-    let requested_type = match validate(claim, class) {
-        Ok(requested_type) => requested_type,
+    let volume_type = match validate(claim, class) {
+        Ok(volume_type) => volume_type,
         Err(message) => return ClaimStep::Refuse(message),
     };
 
@@ -106,9 +106,6 @@ pub(super) fn claim_step(
         }
     }
 
-    // An older kubelet would wait forever for the directory of a local volume.
-    let volume_type =
-        if local_path::supports_local_volumes(node) { requested_type } else { VolumeType::HostPath };
     let mut volume = new_volume(claim, class, node, directory, volume_type);
     local_path::inherit_class_settings(class, &mut volume);
     ClaimStep::Provision(Box::new(volume))
@@ -123,7 +120,7 @@ fn node_path(class: &StorageClass) -> Option<&str> {
 pub(super) fn directory_to_check<'a>(class: &'a StorageClass, node: &'a Node) -> Option<&'a str> {
     let is_enforced =
         class.provisioner == PROVISIONER && local_path::wants_enforced_size(class) == Some(true);
-    if !is_enforced || !local_path::enforces_sizes(node) {
+    if !is_enforced {
         return None;
     }
 
@@ -193,23 +190,6 @@ fn requested_type(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option
     }
 }
 
-/// The warning for a PVC that gets a hostPath volume in place of a local one.
-pub(super) fn host_path_fallback(
-    claim: &PersistentVolumeClaim,
-    class: &StorageClass,
-    node: &Node,
-) -> Option<String> {
-    if requested_type(claim, class) != Some(VolumeType::Local) || local_path::supports_local_volumes(node) {
-        return None;
-    }
-
-    Some(format!(
-        "node {} runs an older Skiff, so the volume has the type hostPath, whose files backup tools such as Velero skip; \
-         upgrade the node to get local volumes",
-        node.metadata.name.as_deref().unwrap_or_default()
-    ))
-}
-
 fn is_valid_node_path(path: &str) -> bool {
     path.starts_with('/')
         && path.len() <= MAX_NODE_PATH_BYTES
@@ -256,10 +236,10 @@ fn new_volume(
         VolumeType::Local => ("local", json!({"path": path})),
     };
 
-    let mut volume = json!({
+    let volume = json!({
         "metadata": {
             "name": name,
-            "annotations": {volumes::PROVISIONED_BY: PROVISIONER, NODE: node_name},
+            "annotations": {volumes::PROVISIONED_BY: PROVISIONER, NODE: node_name, TRACKED_BY: claim.metadata.uid},
             "finalizers": [FINALIZER],
         },
         "spec": {
@@ -274,9 +254,6 @@ fn new_volume(
                 {"matchExpressions": [{"key": HOSTNAME, "operator": "In", "values": [hostname]}]}]}},
         },
     });
-    if local_path::records_use(node) {
-        volume["metadata"]["annotations"][TRACKED_BY] = json!(claim.metadata.uid);
-    }
 
     // By way of text, because `from_value` would compile a second decoder for PVs.
     PersistentVolume::decode(&volume.to_string()).expect("it is written as volumes are")

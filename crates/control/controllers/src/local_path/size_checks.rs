@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Node;
-use pod_rules::local_path;
 use pod_rules::size_enforcement::{self, DirectoryCheck, Enforcement, MAX_CHECKS};
 use serde_json::{Map, Value};
 
@@ -18,12 +17,6 @@ pub(super) enum Verdict {
 
 pub(super) fn verdict(node: &Node, directory: &str) -> Verdict {
     let name = node.metadata.name.as_deref().unwrap_or_default();
-    if !local_path::enforces_sizes(node) {
-        return Verdict::Impossible(format!(
-            "node {name} runs a kubelet that cannot enforce sizes in {directory}; upgrade it to Skiff 0.5 or later"
-        ));
-    }
-
     match DirectoryCheck::of(node, directory).and_then(|check| check.result) {
         Some(Enforcement::Possible) => Verdict::Possible,
         Some(Enforcement::Impossible(reason)) => {

@@ -35,8 +35,7 @@ fn claim(spec: &Value, annotations: &Value) -> PersistentVolumeClaim {
 
 fn node(annotations: Value) -> Node {
     let labels = json!({"kubernetes.io/hostname": "host1"});
-    parsed(json!({"metadata": {"name": "n1", "labels": labels, "annotations": annotations},
-                  "status": {"nodeInfo": {"kubeletVersion": "v2"}}}))
+    parsed(json!({"metadata": {"name": "n1", "labels": labels, "annotations": annotations}}))
 }
 
 #[test]
@@ -49,7 +48,8 @@ fn a_pvc_gets_a_directory_on_the_selected_node() {
     let ClaimStep::Provision(volume) = step(json!({}), json!({}), Some(&ready)) else { panic!("a volume") };
     let volume = json!(volume);
     assert_eq!(volume["metadata"]["name"], "pvc-7");
-    assert_eq!(volume["spec"]["hostPath"]["path"], "/d/storage/pvc-7_default_data");
+    assert_eq!(volume["metadata"]["annotations"]["local-path.skiff.dev/tracked-by"], "7");
+    assert_eq!(volume["spec"]["local"]["path"], "/d/storage/pvc-7_default_data");
     assert_eq!(volume["spec"]["capacity"]["storage"], "1Gi");
     assert_eq!(volume["spec"]["claimRef"]["uid"], "7");
     let term = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0];
@@ -89,7 +89,7 @@ fn node_path_chooses_the_base_directory_and_other_parameters_are_reported() {
     ] {
         class.parameters = Some(parsed(json!({"nodePath": node_path})));
         let path = match plan::claim_step(&claim(&json!({}), &json!({})), Some(&class), None, Some(&ready)) {
-            ClaimStep::Provision(volume) => json!(volume)["spec"]["hostPath"]["path"].clone(),
+            ClaimStep::Provision(volume) => json!(volume)["spec"]["local"]["path"].clone(),
             ClaimStep::Refuse(_) => Value::Null,
             other => panic!("{other:?}"),
         };
@@ -172,71 +172,42 @@ fn a_pvc_cannot_resize_the_volume_of_another() {
 }
 
 #[test]
-fn annotations_and_the_nodes_version_choose_the_volume_type() {
-    let old = node(json!({"local-path.skiff.dev/folder": "/d"}));
-    let new = node(json!({"local-path.skiff.dev/folder": "/d", "local-path.skiff.dev/local-volumes": "v2"}));
-    let downgraded =
-        node(json!({"local-path.skiff.dev/folder": "/d", "local-path.skiff.dev/local-volumes": "v3"}));
+fn annotations_choose_the_volume_type() {
+    let node = node(json!({"local-path.skiff.dev/folder": "/d"}));
     let table = [
-        // The annotations of the class and of the PVC, the node, the PV's type, and whether there is a warning.
-        (Some("local"), None, &new, Some("local"), false),
-        (Some("local"), Some("hostPath"), &new, Some("hostPath"), false),
-        (None, Some("Local"), &new, Some("local"), false),
-        (None, None, &new, Some("hostPath"), false),
-        (Some("local"), None, &old, Some("hostPath"), true),
-        (Some("local"), None, &downgraded, Some("hostPath"), true),
-        (None, None, &old, Some("hostPath"), false),
-        (Some("local"), Some("nfs"), &new, None, false),
-        (Some(""), None, &new, None, false),
+        // The annotations of the class and of the PVC, and the PV's type.
+        (Some("local"), None, Some("local")),
+        (Some("local"), Some("hostPath"), Some("hostPath")),
+        (None, Some("Local"), Some("local")),
+        (None, None, Some("hostPath")),
+        (Some("local"), Some("nfs"), None),
+        (Some(""), None, None),
     ];
 
-    for (of_class, of_claim, node, expected, warns) in table {
+    for (of_class, of_claim, expected) in table {
         let mut class = super::default_class();
         class.metadata.annotations = of_class.map(|name| parsed(json!({"defaultVolumeType": name})));
         let claim = claim(&json!({}), &json!({"volumeType": of_claim}));
 
-        match (plan::claim_step(&claim, Some(&class), None, Some(node)), expected) {
+        match (plan::claim_step(&claim, Some(&class), None, Some(&node)), expected) {
             (ClaimStep::Provision(volume), Some(field)) => {
                 assert_eq!(json!(volume)["spec"][field]["path"], "/d/pvc-7_default_data", "{volume:?}");
             }
             (ClaimStep::Refuse(_), None) => {}
             (step, _) => panic!("{of_class:?}, {of_claim:?}: {step:?}"),
         }
-        assert_eq!(plan::host_path_fallback(&claim, &class, node).is_some(), warns);
     }
 }
 
-#[test]
-fn a_volume_is_tracked_only_on_a_node_whose_kubelet_records_its_use() {
-    let tracked_by = |recording_version: &str| {
-        let node = node(
-            json!({"local-path.skiff.dev/folder": "/d", "local-path.skiff.dev/records-use": recording_version}),
-        );
-        let step = plan::claim_step(
-            &claim(&json!({}), &json!({})),
-            Some(&super::default_class()),
-            None,
-            Some(&node),
-        );
-        let ClaimStep::Provision(volume) = step else { panic!("{step:?}") };
-        json!(volume)["metadata"]["annotations"]["local-path.skiff.dev/tracked-by"].clone()
-    };
-
-    assert_eq!(tracked_by("v2"), "7");
-    assert!(tracked_by("v3").is_null(), "the node has gone back to v2");
-}
-
-/// A node that announces enforced sizes for this kubelet version, with this result for `/d`.
-fn enforcing_node(version: &str, result: Option<Enforcement>) -> Node {
+/// A node with this result of its check of `/d`.
+fn enforcing_node(result: Option<Enforcement>) -> Node {
     let mut check = DirectoryCheck::request("/d");
     check.result = result;
-    node(json!({
-        "local-path.skiff.dev/folder": "/d", "local-path.skiff.dev/enforces-sizes": version, check_key("/d"): check.encode(),
-    }))
+    node(json!({"local-path.skiff.dev/folder": "/d", check_key("/d"): check.encode()}))
 }
 
 #[test]
-fn a_size_is_enforced_only_where_the_current_kubelet_has_confirmed_it() {
+fn a_size_is_enforced_only_where_the_kubelet_has_confirmed_it() {
     let outcome = |parameters: Value, node: Node| {
         let mut class = super::default_class();
         class.parameters = Some(parsed(parameters));
@@ -249,16 +220,13 @@ fn a_size_is_enforced_only_where_the_current_kubelet_has_confirmed_it() {
         }
     };
     let enforced = || json!({"enforceSize": "true"});
-    let able = || enforcing_node("v2", Some(Enforcement::Possible));
-    let unable = || enforcing_node("v2", Some(Enforcement::impossible("it is tmpfs")));
+    let able = || enforcing_node(Some(Enforcement::Possible));
+    let unable = || enforcing_node(Some(Enforcement::impossible("it is tmpfs")));
 
     assert_eq!(outcome(enforced(), able()), "enforced: true");
     assert_eq!(outcome(enforced(), unable()), "node n1 cannot enforce sizes in /d: it is tmpfs");
-    assert_eq!(outcome(enforced(), enforcing_node("v2", None)), "Nothing");
+    assert_eq!(outcome(enforced(), enforcing_node(None)), "Nothing");
     assert_eq!(outcome(json!({"enforceSize": "true", "nodePath": "/other"}), able()), "Nothing");
-
-    let downgraded = outcome(enforced(), enforcing_node("v3", Some(Enforcement::Possible)));
-    assert!(downgraded.starts_with("node n1 runs a kubelet that cannot enforce sizes"), "{downgraded}");
 
     assert_eq!(outcome(json!({}), unable()), "enforced: false");
     assert_eq!(outcome(json!({"enforceSize": "false"}), unable()), "enforced: false");
@@ -271,7 +239,7 @@ fn a_size_is_enforced_only_where_the_current_kubelet_has_confirmed_it() {
 
 #[test]
 fn a_node_keeps_only_the_checks_that_pvcs_wait_for() {
-    let node = enforcing_node("v2", Some(Enforcement::Possible));
+    let node = enforcing_node(Some(Enforcement::Possible));
     let changes = |wanted: &[&str]| {
         Value::from(super::size_checks::annotation_changes(
             &node,

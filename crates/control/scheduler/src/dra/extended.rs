@@ -6,12 +6,11 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api_client::ObjectKey;
-use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Node, PodExtendedResourceClaimStatus};
+use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, PodExtendedResourceClaimStatus};
 use k8s_openapi::api::resource::v1::{
     DeviceClaim, DeviceRequest, ExactDeviceRequest, ResourceClaim, ResourceClaimSpec,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use pod_rules::declared_features;
 use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims::{CLASS_RESOURCE_PREFIX, ClaimReference, EXTENDED_RESOURCE_ANNOTATION};
 use pod_rules::resources::Resources;
@@ -44,13 +43,6 @@ pub(super) fn find_class<'a>(classes: &'a Classes, resource: &str) -> Option<(&'
     providers.min_by_key(|(_, class)| {
         Reverse(class.object.metadata.creation_timestamp.as_ref().map(|time| time.0))
     })
-}
-
-/// Whether the node's kubelet would start the containers without their devices.
-pub(super) fn is_ignored_by(node: &Node) -> bool {
-    let Some(status) = &node.status else { return false };
-    let version = status.node_info.as_ref().map_or("", |info| &info.kubelet_version);
-    declared_features::is_earlier_skiff(version, status.declared_features.as_ref().map_or(0, Vec::len))
 }
 
 /// What the key of a pod's claim starts with, whichever scheduler created it.

@@ -52,8 +52,6 @@ pub enum Shortfall {
     Insufficient(String),
     /// One of the node's pools is incomplete or invalid.
     Pool(String),
-    /// The node's kubelet cannot take extended resources from a ResourceClaim.
-    OldKubelet,
     /// The search reached its limit.
     SearchLimit,
     /// A selector failed. The pod is then scheduled to no node at all, so that the mistake is noticed.
@@ -66,7 +64,6 @@ impl Shortfall {
         match self {
             Self::Unavailable(_) => "resourceclaim not available on the node",
             Self::Insufficient(_) => "cannot allocate all claims",
-            Self::OldKubelet => "node(s) had a kubelet too old for the extended resources of a DeviceClass",
             Self::SearchLimit => "reached the search limit trying to allocate devices",
             Self::Pool(text) | Self::Error(text) => text,
         }
@@ -168,9 +165,6 @@ impl PodClaims {
         if !needed.is_empty() {
             let advertised = resources::allocatable(node).extended;
             needed.retain(|needed| advertised.get(&needed.resource).is_none_or(|amount| *amount <= 0));
-        }
-        if !needed.is_empty() && extended::is_ignored_by(node) {
-            return Err(Shortfall::OldKubelet);
         }
 
         let search = self.searches.entry(needed).or_insert_with_key(|needed| {

@@ -618,19 +618,14 @@ fn a_node_that_advertises_an_extended_resource_needs_no_claim() {
 }
 
 #[test]
-fn extended_resources_wait_for_their_class_and_for_a_kubelet_that_prepares_them() {
+fn extended_resources_wait_for_their_class() {
     let mut cluster = Cluster::new(&[]);
-    let mut status = json!({"status": {"nodeInfo": {"kubeletVersion": "v1.37.1+skiff-0.2.0"}}});
-    cluster.scheduler.node_changed("n", Some(node("n", &status)));
+    cluster.scheduler.node_changed("n", Some(node("n", &json!({}))));
     cluster.add_devices("n", 1);
     cluster.request_one("p", GPU);
     cluster.assert_refused("Insufficient example.com/gpu");
 
     cluster.class("gpu", &json!({"extendedResourceName": GPU}));
-    cluster.assert_refused("a kubelet too old");
-
-    status["status"]["declaredFeatures"] = json!(pod_rules::declared_features::OF_KUBELET);
-    cluster.scheduler.node_changed("n", Some(node("n", &status)));
     assert_eq!(cluster.outcome(), "container-0-request-0=d0");
 }
 

@@ -18,7 +18,7 @@ use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
-use pod_rules::local_path::{self, DIRECTORY, ENFORCES_SIZES, LOCAL_VOLUMES, RECORDS_USE, TRACKED_BY};
+use pod_rules::local_path::{self, DIRECTORY, TRACKED_BY};
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::watch;
@@ -32,6 +32,12 @@ use crate::paths::Paths;
 use crate::pod::has_had_containers;
 
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
+// For 0.5: its provisioner uses these capabilities only of a node that has them annotated with its kubelet's version.
+const CAPABILITY_ANNOTATIONS: [&str; 3] = [
+    "local-path.skiff.dev/local-volumes",
+    "local-path.skiff.dev/enforces-sizes",
+    "local-path.skiff.dev/records-use",
+];
 
 /// Keeps the Node's annotations up to date until shutdown. `own_node` watches this Node.
 pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
@@ -60,7 +66,7 @@ async fn publish_directory(context: &Context, node: &Node, paths: &Paths) -> any
         record_storage_dir(paths)?;
         updates.insert(DIRECTORY.to_owned(), current);
     }
-    for key in [LOCAL_VOLUMES, ENFORCES_SIZES, RECORDS_USE] {
+    for key in CAPABILITY_ANNOTATIONS {
         if annotation(&node.metadata, key) != Some(VERSION) {
             updates.insert(key.to_owned(), VERSION.to_owned());
         }
@@ -96,7 +102,8 @@ pub(crate) fn is_new(volume: &PersistentVolume, claim: &PersistentVolumeClaim, p
         return claim.metadata.uid.as_deref() == Some(tracked_by);
     }
 
-    // An earlier release has provisioned it. That happens after its first pod is created, which then creates the directory.
+    // Stored data: an earlier release has provisioned it. That happened after its first pod was created, which then creates the
+    // directory.
     let is_first_claim = volume.metadata.name == Some(local_path::volume_name(claim));
     let is_first_pod = pod.metadata.creation_timestamp <= volume.metadata.creation_timestamp;
     is_first_claim && is_first_pod && !has_had_containers(pod)

@@ -4,7 +4,7 @@ use api_machinery::meta;
 use api_machinery::status::{ApiError, Cause};
 use api_machinery::value_ext::ValueExt;
 use pod_rules::amounts::{self, Side};
-use pod_rules::declared_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE, is_earlier_skiff};
+use pod_rules::declared_features::{INIT_CONTAINER_RESIZE, POD_LEVEL_RESIZE};
 use serde_json::{Value, json};
 
 use super::{forbidden, is_core_resource};
@@ -48,11 +48,7 @@ fn is_resized(old: &Value, new: &Value) -> bool {
 }
 
 fn has_feature(node: &Value, feature: &str) -> bool {
-    let declared = node.array_at("/status/declaredFeatures");
-    if is_earlier_skiff(node.str_at("/status/nodeInfo/kubeletVersion"), declared.len()) {
-        return feature == POD_LEVEL_RESIZE;
-    }
-    declared.iter().any(|name| name == feature)
+    node.array_at("/status/declaredFeatures").iter().any(|name| name == feature)
 }
 
 /// The node must declare the features that this kind of resize needs.

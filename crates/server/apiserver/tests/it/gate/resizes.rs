@@ -29,7 +29,6 @@ async fn a_resize_needs_the_features_of_its_node() {
     cluster.account("default").await;
     for (name, status, supported) in [
         ("current", json!({"declaredFeatures": OF_KUBELET}), &OF_KUBELET[..]),
-        ("earlier", json!({"nodeInfo": {"kubeletVersion": "v1.37.1+skiff-0.2.0"}}), &[POD_LEVEL_RESIZE]),
         ("stock", json!({"nodeInfo": {"kubeletVersion": "v1.34.0"}}), &[]),
     ] {
         add_node_and_pod(&cluster, name, status).await;

@@ -7,7 +7,6 @@ use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::entropy::Entropy;
@@ -17,19 +16,16 @@ use host::process::Identity;
 use offload::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::metrics;
 use crate::responder::{Responder, ResponderConfig};
-use crate::server::DNS_PORT;
 use crate::updates::Desired;
 
 pub(crate) const COMMAND: &str = "dns-daemon";
 pub(crate) const SOCKET: &str = "daemon.sock";
 const MAX_UPDATE_BYTES: u32 = 256 << 20;
-const BINARY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Flags of `skiff dns-daemon`, which only an agent passes.
 #[derive(Args, Clone, Debug)]
@@ -98,23 +94,10 @@ fn take_over_socket(directory: &Path, name: &str) -> std::io::Result<UnixListene
 
 async fn follow_agents(listener: UnixListener, responder: &mut Responder, port: u16) -> Result<()> {
     loop {
-        // After a rollback, an agent of 0.3.0 needs port 53 and knows nothing of this process.
-        if port == DNS_PORT && is_binary_replaced() {
-            tracing::info!("the binary has been replaced; leaving port 53 to the next agent");
-            return Ok(());
-        }
-
-        let Ok(accepted) = timeout(BINARY_CHECK_INTERVAL, listener.accept()).await else { continue };
-        let (agent, _) = accepted.context("failed to accept the agent's connection")?;
+        let (agent, _) = listener.accept().await.context("failed to accept the agent's connection")?;
         let Err(error) = follow_agent(agent, responder, port).await;
         tracing::info!(%error, "the agent has disconnected; serving the last known names");
     }
-}
-
-/// The agent starts this process by its binary's absolute path.
-fn is_binary_replaced() -> bool {
-    let program = std::env::args_os().next().unwrap_or_default();
-    !is_same_file(Path::new(&program), Path::new("/proc/self/exe"))
 }
 
 async fn follow_agent(mut agent: UnixStream, responder: &mut Responder, port: u16) -> Result<Infallible> {

@@ -259,7 +259,7 @@ impl Controller {
         result.map_err(|error| Error::Marker(path.clone(), error))
     }
 
-    /// Older servers and other distributions do not let nodes read policies. The informer logs all other failures.
+    /// Other distributions do not let nodes read policies. The informer logs all other failures.
     async fn check_access(&mut self) {
         let api = Api::<Policy>::all(self.context.client.clone());
         let one = ListParams::default().limit(1);
@@ -272,8 +272,8 @@ impl Controller {
             && status.code == 403
         {
             self.warn(format!(
-                "NetworkPolicies cannot be read and are not enforced on this node. Upgrade the servers, or allow it \
-                 to list and watch networkpolicies, pods and namespaces: {}",
+                "NetworkPolicies cannot be read and are not enforced on this node. Allow it to list and watch \
+                 networkpolicies, pods and namespaces: {}",
                 status.message
             ));
         }

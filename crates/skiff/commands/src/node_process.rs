@@ -12,7 +12,6 @@ use anyhow::{Context, Result, ensure};
 use api_client::options::log_format;
 use async_trait::async_trait;
 use data_dir::layout::AgentFiles;
-use host::bind_mounts::is_same_file;
 use host::process::{Daemon, Identity};
 use k8s_openapi::api::core::v1::Node;
 use offload::PathExt;
@@ -115,13 +114,6 @@ impl Supervised for AgentProcess {
 
     async fn probe(&self, agent: Identity) -> Result<()> {
         let beat = host::heartbeat::last_beat(agent).context("cannot read its heartbeat")?;
-        // During an upgrade or a rollback, the agent may be of a release that has no heartbeat.
-        if beat == 0
-            && !is_same_file(Path::new(&format!("/proc/{}/exe", agent.pid)), Path::new("/proc/self/exe"))
-        {
-            return Ok(());
-        }
-
         ensure!(self.last_beat.swap(beat, Ordering::Relaxed) != beat, "it has no heartbeat");
         Ok(())
     }

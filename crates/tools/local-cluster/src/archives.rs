@@ -56,7 +56,9 @@ pub fn list_files(layout: &Layout, node: &str) -> Result<Vec<String>> {
 }
 
 impl Index {
-    /// Reads the index, and adds the archives that an earlier version or an interrupted command has stored.
+    /// Reads the index, and adds the archives that an interrupted command has stored.
+    ///
+    /// Stored data: an earlier release stored archives without an index.
     pub fn read(layout: &Layout) -> Result<Self> {
         let path = layout.directory.join(INDEX_FILE);
         let mut index = match std::fs::read(&path) {

@@ -20,10 +20,8 @@ const SHORT_ID_LENGTH: usize = 12;
 /// Waits until a node's kubelet has imported a stored archive, and so all earlier ones.
 pub async fn wait_for_import(layout: &Layout, node: &str, file: &str) -> Result<()> {
     let Some(runtime) = nodes::find_runtime(layout, node)? else { return Ok(()) };
-    // With an external runtime, or before version 0.2.0, the kubelet records no imports while it runs.
-    let has_record =
-        runtime.is_managed() && layout.data_dir(node).join("agent/container-runtime.json").exists();
-    if !has_record || !images_directory(layout, node).join(file).exists() {
+    // With an external runtime, the kubelet records no imports while it runs.
+    if !runtime.is_managed() || !images_directory(layout, node).join(file).exists() {
         return Ok(());
     }
 

@@ -15,8 +15,9 @@ use small_code::StableSort;
 use crate::mappings::{PublishedPort, Volume, resolve_symlinks};
 use crate::subnet::Subnet;
 
-/// The format of the clusters that this version creates. In format 1, nodes share this machine's root directory.
-/// Format 3 adds the subnet, UDP ports, and settings for single nodes.
+/// The format of the clusters that this version creates.
+///
+/// Stored data: in format 1, nodes share this machine's root directory. Format 3 adds the subnet, UDP ports, and settings for single nodes.
 pub const FORMAT: usize = 3;
 pub const DEFAULT_NAME: &str = "default";
 pub const ROOT_IN_HOME: &str = ".local/share/skiff/clusters";

@@ -213,13 +213,7 @@ fn report(layout: &Layout, names: &str, running_count: usize, node_count: usize)
 async fn import(layout: &Layout, node: &str) -> Result<Option<String>> {
     let Some(init) = nodes::init_process(layout, node)? else { return Ok(None) };
     let inside = format!("{DATA_DIR}/{IMAGES_DIR}/{INCOMING}");
-    let socket = format!("{DATA_DIR}/agent/containerd/containerd.sock");
-    // A node without this record may still run a version of Skiff that has no `skiff images`.
-    let words = if layout.data_dir(node).join("agent/container-runtime.json").exists() {
-        vec![PROGRAM, "images", "--data-dir", DATA_DIR, "import", &inside]
-    } else {
-        vec!["ctr", "--address", &socket, "--namespace", "k8s.io", "images", "import", &inside]
-    };
+    let words = [PROGRAM, "images", "--data-dir", DATA_DIR, "import", &inside];
 
     let output =
         LinuxRunner.output(&host::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT)).await?;

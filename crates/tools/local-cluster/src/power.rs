@@ -1,12 +1,10 @@
 //! `start`, `stop`, `kill` and `heal`. Each returns when its result holds, and reports on standard error.
 
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use api_machinery::clock::Clock;
 use futures::future::{join_all, try_join_all};
-use host::process::Identity;
 use kubelet::host_shutdown::Hold;
 use offload::fs::File;
 
@@ -182,8 +180,8 @@ async fn stop_pods(layout: &Layout, node: &str, grace: Duration) -> Result<Optio
     let init = nodes::require_running(layout, node)?;
     let Some(runtime) = nodes::find_runtime(layout, node)? else { return Ok(None) };
     let hold = runtime.hold_kubelet();
-    // The kubelet of version 0.2.0 knows no hold, and would restart the containers. A full disk may prevent one.
-    if hold.is_err() || !runs_this_binary(init) {
+    // A full disk may prevent a hold, and the kubelet would then restart the containers.
+    if hold.is_err() {
         nodes::stop_skiff(init).await?;
     }
 
@@ -194,9 +192,4 @@ async fn stop_pods(layout: &Layout, node: &str, grace: Duration) -> Result<Optio
         progress::note(&format!("warning: pod {pod} did not exit within its grace period, and was killed"));
     }
     Ok(hold.ok())
-}
-
-fn runs_this_binary(init: Identity) -> bool {
-    let identify = |path: &str| std::fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-    identify(&format!("/proc/{}/exe", init.pid)) == identify("/proc/self/exe")
 }

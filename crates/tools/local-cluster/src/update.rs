@@ -138,8 +138,7 @@ async fn switch_settings(
     }
 
     power::stop(layout, &affected, flags.grace_period).await?;
-    // The switch of an earlier version could not read the new format.
-    if from.ports != to.ports || from.api_address != to.api_address || from.format != to.format {
+    if from.ports != to.ports || from.api_address != to.api_address {
         switch::stop(layout).await?;
     }
 

@@ -49,13 +49,13 @@ fn why_forbidden(pod: &Pod, node: &NodeFacts, sysctl: &Sysctl) -> Option<String>
     }
 }
 
-/// Patterns are normalised like names, as in upstream's `NewAllowlist`. Those for release 0.3 have a dot for every slash.
+/// Patterns are normalised like names, as in upstream's `NewAllowlist`.
 fn matches_pattern(pattern: &str, name: &str) -> bool {
     let pattern = sysctl_name(pattern);
-    [name, &name.replace('/', ".")].iter().any(|name| match pattern.strip_suffix('*') {
+    match pattern.strip_suffix('*') {
         Some(prefix) => name.starts_with(prefix),
-        None => pattern == *name,
-    })
+        None => pattern == name,
+    }
 }
 
 #[cfg(test)]
@@ -65,11 +65,11 @@ mod tests {
     #[test]
     fn the_sysctl_of_a_vlan_interface_can_be_allowed() {
         let name = sysctl_name("net/ipv4/conf/eth0.100/rp_filter");
-        for pattern in
-            ["net.ipv4.conf.eth0/100.rp_filter", "net/ipv4/conf/*", "net.ipv4.conf.eth0.100.rp_filter"]
-        {
+        for pattern in ["net.ipv4.conf.eth0/100.rp_filter", "net/ipv4/conf/*"] {
             assert!(matches_pattern(pattern, &name), "{pattern}");
         }
-        assert!(!matches_pattern("net/ipv4/conf/eth0/rp_filter", &name));
+        for pattern in ["net/ipv4/conf/eth0/rp_filter", "net.ipv4.conf.eth0.100.rp_filter"] {
+            assert!(!matches_pattern(pattern, &name), "{pattern}");
+        }
     }
 }

@@ -305,10 +305,6 @@ fn sync_pod(inputs: &Inputs<'_>, decision: &mut Decision) {
 
 /// Whether the pod can stay in a ready sandbox. Upstream decides that in `PodSandboxChanged`.
 fn is_usable(inputs: &Inputs<'_>, sandbox: &Sandbox) -> bool {
-    // Earlier versions ran pods with `hostUsers: false` as the host's users.
-    if sandbox.host_users && spec(inputs.pod).host_users == Some(false) {
-        return false;
-    }
     if is_host_network(inputs.pod) {
         return true;
     }

@@ -45,8 +45,6 @@ pub struct Sandbox {
     pub created_at: Timestamp,
     /// Its IP addresses, the primary one first.
     pub ips: Vec<String>,
-    /// The runtime reports that it is in the host's user namespace.
-    pub host_users: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -34,7 +34,6 @@ fn runtime(text: &str) -> RuntimePod {
                 ready: detail[2] == "ready",
                 attempt: n,
                 created_at: at(-100),
-                host_users: !detail.contains(&"userns"),
                 ips: word(&detail, "ip").map(str::to_owned).into_iter().collect(),
             });
             continue;
@@ -532,26 +531,6 @@ fn backoff_doubles_and_resets() {
     let well = now + Duration::from_secs(601);
     assert_eq!(restart_backoff.until(well), None, "it ran for ten minutes");
     assert_eq!(restart_backoff.next(well, well).delay(), backoff::CRASH_BACKOFF_INITIAL);
-}
-
-#[test]
-fn a_running_pod_is_restarted_only_if_it_lacks_its_user_namespace() {
-    for (host_users, sandbox, killed) in [(false, "", true), (false, "userns", false), (true, "", false)] {
-        let pod = pod(&json!({"hostUsers": host_users}), "");
-        let node = NodeFacts::default();
-        let seen = runtime(&format!("sandbox s0 ready ip=1 {sandbox}; main running"));
-        let worker_state = memory("", &seen);
-        let inputs = Inputs {
-            pod: &pod,
-            gone: false,
-            runtime: &seen,
-            worker_state: &worker_state,
-            node: &node,
-            now: at(0),
-        };
-        let kills = decide(&inputs).actions.iter().any(|action| matches!(action, Action::Kill { .. }));
-        assert_eq!(kills, killed, "hostUsers: {host_users}, {sandbox}");
-    }
 }
 
 #[test]

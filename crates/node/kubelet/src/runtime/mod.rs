@@ -410,7 +410,6 @@ pub async fn observe_pod(runtime: &dyn Runtime, uid: &str) -> Result<RuntimePod,
 fn to_sandbox(status: &PodSandboxStatus) -> Sandbox {
     let network = status.network.clone().unwrap_or_default();
     let additional_ips = network.additional_ips.into_iter().map(|ip| ip.ip);
-    let options = status.linux.as_ref().and_then(|linux| linux.namespaces.as_ref()?.options.as_ref());
 
     Sandbox {
         id: status.id.clone(),
@@ -418,9 +417,6 @@ fn to_sandbox(status: &PodSandboxStatus) -> Sandbox {
         attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
         created_at: timestamp_from_nanos(status.created_at).unwrap_or(Timestamp::UNIX_EPOCH),
         ips: std::iter::once(network.ip).chain(additional_ips).filter(|ip| !ip.is_empty()).collect(),
-        host_users: options.is_some_and(|options| {
-            options.userns_options.as_ref().is_none_or(|users| users.mode() != NamespaceMode::Pod)
-        }),
     }
 }
 

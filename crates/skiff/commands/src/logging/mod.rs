@@ -5,7 +5,6 @@
 
 mod json;
 mod limits;
-mod moved_targets;
 
 use std::backtrace::Backtrace;
 use std::ffi::OsString;
@@ -43,7 +42,7 @@ pub struct LoggingFlags {
 
 /// Installs the process's log, and logs the warnings of its command line.
 pub fn init(flags: &LoggingFlags, line: &CommandLine) {
-    let filter = EnvFilter::try_new(moved_targets::extend(&flags.log_level));
+    let filter = EnvFilter::try_new(&flags.log_level);
     let log = tracing_subscriber::fmt()
         // It would report an unwritable log with `eprintln!`, which then panics.
         .log_internal_errors(false)

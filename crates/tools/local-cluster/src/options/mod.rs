@@ -146,7 +146,7 @@ pub struct ConfigFile {
     ports: Vec<PublishedPort>,
     volumes: Vec<Volume>,
     node_args: Vec<NodeArgument>,
-    /// The servers' flags for the pod network of another tool's file. Releases before 0.5 dropped these.
+    /// The servers' flags for the pod network of another tool's file.
     network_args: Vec<String>,
     /// What has no effect, or another one than in the tool that the file is for.
     warnings: Vec<String>,
@@ -194,6 +194,7 @@ impl ConfigFile {
 
     fn keep_flannel_backend(&mut self, existing: &Description) {
         let is_backend = |flag: &String| flag.starts_with("flannel-backend=");
+        // Stored data: an earlier release dropped these flags, so the cluster may have been created from this very file.
         if existing.flannel_backend().is_none() && !self.network_args.is_empty() {
             self.warnings
                 .push("the file's pod network has no effect: only a new cluster can have another".to_owned());

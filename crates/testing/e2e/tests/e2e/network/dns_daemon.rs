@@ -73,17 +73,3 @@ fn no_query_fails_while_the_agent_is_frozen_restarted_or_upgraded() {
     cluster.kill_nine(DAEMON);
     wait_until_a_new_name_resolves(&cluster, "after-its-own-crash");
 }
-
-#[test]
-fn port_53_is_freed_for_an_older_agent() {
-    let machine = Cluster::machine("dns-rollback", Form::Server);
-    let state = machine.state().display();
-    machine.inside(&format!("mkdir -p {state}/agent/dns && cp {} {state}/skiff", binary().display()));
-    let flags = "--address 127.0.0.1 --cluster-domain cluster.local --no-redirect";
-    machine.start_program("daemon.log", &format!("exec {state}/skiff dns-daemon --data-dir {state} {flags}"));
-    let is_listening = || !machine.inside("ss --no-header --udp --listening sport 53").is_empty();
-    until(60, "the daemon listens", is_listening);
-
-    machine.inside(&format!("install /dev/null {state}/skiff"));
-    until(30, "the port is free", || !is_listening());
-}

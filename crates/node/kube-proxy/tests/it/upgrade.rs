@@ -1,4 +1,6 @@
-//! The rules that the released version leaves in the kernel are replaced while connections go on.
+//! The rules that the previous release leaves in the kernel are replaced while connections go on.
+//!
+//! The fixtures are the output of `nft list table ip skiff-proxy` and `iptables-save` beside that release's `skiff kube-proxy`.
 
 use std::cell::Cell;
 use std::net::IpAddr;
@@ -51,7 +53,7 @@ async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
 
 #[test]
 fn nftables() {
-    let fixture = include_str!("../fixtures/rules-c492e6c9.nft");
+    let fixture = include_str!("../fixtures/rules-0.5.0.nft");
     isolated_in(ProxyMode::Nftables, async |world| {
         upgrade_under_traffic(world, Command::new("nft").args(["-f", "-"]).stdin(fixture)).await
     });
@@ -59,7 +61,7 @@ fn nftables() {
 
 #[test]
 fn iptables() {
-    let fixture = include_str!("../fixtures/rules-c492e6c9.iptables");
+    let fixture = include_str!("../fixtures/rules-0.5.0.iptables");
     isolated_in(ProxyMode::Iptables, async |world| {
         upgrade_under_traffic(world, Command::new("iptables-restore").stdin(fixture)).await;
         // A restart with another node port changes no chain's name or length.

@@ -73,7 +73,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     let store_dir = data_dir.join(EMBEDDED_STORE);
     let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
-    // An older version's server holds only this lock.
+    // `skiff kube-apiserver` holds only this lock.
     let _store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
         Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
         Err(LockError::Io(error)) => return Err(error).context("cannot lock the store"),

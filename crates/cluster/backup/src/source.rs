@@ -133,7 +133,7 @@ impl Source {
         let response = response.context("no response")??;
         match response.status().as_u16() {
             200 => {}
-            404 => bail!("it is an older version, or does not run as `skiff server`"),
+            404 => bail!("it does not run as `skiff server`"),
             _ => bail!("it responded with {}", response.status()),
         }
 

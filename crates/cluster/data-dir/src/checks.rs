@@ -114,7 +114,7 @@ pub fn allow_new_store(data_dir: &Path, kind: StoreKind) -> Result<()> {
     let token = data_dir.join(NODE_TOKEN);
     let recorded = read_marker(&marker)?;
 
-    // Older versions wrote no marker. A token without this server's own certificate was copied from another server.
+    // Stored data: an earlier release wrote no marker. A token without this server's own certificate was copied from another server.
     let was_used =
         recorded.is_some() || (exists(&token)? && exists(&data_dir.join("server/tls/server.pem"))?);
     if !was_used {

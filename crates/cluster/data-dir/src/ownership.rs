@@ -1,7 +1,6 @@
 //! Whose data a directory holds. Skiff starts in no other program's directory, and removes only its own files from any.
 //!
-//! Skiff's files are known by their names, which also works for the directories of earlier versions. A first start records what
-//! already had such a name.
+//! Skiff's files are known by their names. A first start records what already had such a name.
 
 use std::path::{Path, PathBuf};
 
@@ -94,7 +93,9 @@ pub fn is_skiffs(data_dir: &Path) -> bool {
     data_dir.join(RECORD).is_present() || was_used(data_dir)
 }
 
-/// Refuses another program's directory. One that an earlier version already shares with another program keeps working.
+/// Refuses another program's directory.
+///
+/// Stored data: one that an earlier release already shares with another program keeps working.
 pub fn refuse_foreign(data_dir: &Path) -> Result<()> {
     if was_used(data_dir) {
         return Ok(());

@@ -157,7 +157,7 @@ impl Session {
             }
             ensure!(
                 now <= response_deadline.unwrap_or(expires),
-                "the server does not respond; it may still be starting, or run an older version. See its log"
+                "the server does not respond; it may still be starting. See its log"
             );
         }
     }

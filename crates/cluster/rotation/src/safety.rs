@@ -77,14 +77,14 @@ impl Cluster<'_> {
         let mut names: Vec<String> =
             lagging.map(|state| format!("{} ({})", state.server.name, state.server.address)).collect();
 
-        // A server of an older version, or a standalone one, does not report.
+        // A standalone API server does not report.
         for address in self.read_api_server_addresses().await? {
             if !self.servers.iter().any(|state| address.parse() == Ok(state.server.address.ip())) {
                 names.push(address);
             }
         }
 
-        Ok(blocker_naming(names, "servers that have not applied the last step (start or upgrade them)", true))
+        Ok(blocker_naming(names, "servers that have not applied the last step (start them)", true))
     }
 
     async fn read_api_server_addresses(&self) -> Result<Vec<String>> {

@@ -115,7 +115,7 @@ impl ClusterSettings {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Reads the ConfigMap. `None` if the server publishes none, like an older version or upstream's.
+    /// Reads the ConfigMap. `None` if the server publishes none, like upstream's.
     pub async fn fetch(client: &kube::Client) -> Result<Option<Self>> {
         let found = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get(NAME).await;
         match found {

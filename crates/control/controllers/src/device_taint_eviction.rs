@@ -1,7 +1,7 @@
 //! Evicts pods whose allocated devices have a `NoExecute` taint, from a ResourceSlice or from a DeviceTaintRule.
 //!
 //! Reads pods, ResourceClaims, ResourceSlices and DeviceTaintRules. Deletes pods and writes the status of rules. It only runs if the
-//! API server serves DeviceTaintRules: older servers have neither device taints nor this controller's role.
+//! API server serves DeviceTaintRules: older versions of Kubernetes have neither device taints nor this controller's role.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -62,8 +62,10 @@ pub(crate) fn sort(revisions: &mut [Arc<ControllerRevision>]) {
     });
 }
 
-/// The hash of a new revision. Pods of an earlier release can outlive their revision, or be restored without it. It then gets
-/// its old name back, since another one would replace them.
+/// The hash of a new revision.
+///
+/// Stored data: pods of an earlier release can outlive their revision, or be restored without it. It then gets its old name back, since
+/// another one would replace them.
 fn choose_hash(template: &PodTemplateSpec, pods: &[Arc<PartialPod>], collisions: i32) -> String {
     let collisions = (collisions > 0).then_some(collisions);
     let legacy = deployment::legacy_hash(template, collisions);

@@ -1,5 +1,5 @@
 //! A node's container runtime, as a process outside the node's mount namespace uses it. It needs only the CRI, so the node
-//! may run an earlier version of Skiff.
+//! may run the previous release.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

@@ -1,6 +1,8 @@
 //! The runtime's directory, and the record of each sandbox and container in it: a line with the format, then protobuf.
 //!
-//! The last field is a checksum, which earlier releases neither write nor read.
+//! The last field is a checksum.
+//!
+//! Stored data: the records of an earlier release lack it.
 
 use std::path::{Path, PathBuf};
 

@@ -36,7 +36,9 @@ pub struct LayerRecord {
     pub inodes: u64,
     /// The blobs, as `REGISTRY@DIGEST`, that were downloaded and found to hold this layer.
     pub sources: Vec<String>,
-    /// Of its files. The layers of earlier releases have none.
+    /// Of its files.
+    ///
+    /// Stored data: the layers of an earlier release have none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_checksum: Option<u32>,
     /// It belongs to no image any more, and stays only for the containers that have mounted it.

@@ -30,7 +30,7 @@ impl Filter {
     /// The filter of the container that has this profile and bundle.
     pub fn of_bundle(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
         let program = match std::fs::read(bundle.join(SECCOMP_FILE)) {
-            // An earlier release has created the container.
+            // Stored data: an earlier release has created the container.
             Err(error) if error.kind() == io::ErrorKind::NotFound => compile(profile)?,
             read => read.context("failed to read the container's seccomp program")?,
         };

@@ -1,4 +1,4 @@
-//! Whether the API server serves a resource, for kinds that older servers lack.
+//! Whether the API server serves a resource, for kinds that older versions of Kubernetes lack.
 
 use std::time::Duration;
 

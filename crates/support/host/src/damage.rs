@@ -204,7 +204,9 @@ fn checksum_end(covered: &[u8]) -> String {
     format!("{:08x}\"}}", checksum(covered))
 }
 
-/// Verifies a text from [`with_checksum`]. One from an earlier release has none, and passes.
+/// Verifies a text from [`with_checksum`].
+///
+/// Stored data: one from an earlier release has none, and passes.
 pub fn verify_checksum(object: &[u8]) -> Result<(), Damage> {
     const END_BYTES: usize = 10;
     let Some((rest, end)) = object.trim_ascii_end().split_last_chunk::<END_BYTES>() else { return Ok(()) };

@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Opens or creates a lock file that only its owner can open, whatever the modes of its directories.
 pub fn open_private(path: &Path) -> io::Result<File> {
     let file = File::options().create(true).write(true).truncate(false).mode(0o600).open(path)?;
-    // Earlier versions and other programs leave the mode to the umask.
+    // Stored data: an earlier release left the mode to the umask, as other programs do.
     if file.metadata()?.mode() & 0o077 != 0 {
         file.set_permissions(Permissions::from_mode(0o600))?;
     }

@@ -171,7 +171,7 @@ fn applied_workloads(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
         }
     }
 
-    // Older versions keep no inventory of a release.
+    // Older versions of Flux keep no inventory of a release.
     if causes.is_empty() && object["kind"] == "HelmRelease" {
         for workload in &snapshot.workloads {
             if workload["metadata"]["labels"]["helm.toolkit.fluxcd.io/name"] == meta::name(object) {

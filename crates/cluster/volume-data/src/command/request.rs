@@ -252,7 +252,7 @@ impl<'a> Requester<'a> {
                 (None, None) => {
                     self.write(name, None, &|_| Ok(())).await?;
                     return Ok(failure(
-                        "no server has taken the request; it needs Skiff 0.5 or later, without --disable local-storage",
+                        "no server has taken the request; it needs a server without --disable local-storage",
                     ));
                 }
             };

@@ -174,7 +174,7 @@ async fn connect(client: &kube::Client, node: &str) -> Result<Stream> {
     match serde_json::from_slice::<serde_json::Value>(&body) {
         Ok(refusal) => bail!("{}", refusal["message"].as_str().unwrap_or(status.as_str())),
         Err(_) if status == StatusCode::NOT_FOUND => {
-            bail!("its kubelet cannot copy volumes; upgrade its `skiff agent`")
+            bail!("its kubelet cannot copy volumes; only that of `skiff agent` can")
         }
         Err(_) => bail!("{status}: {}", String::from_utf8_lossy(&body).trim()),
     }

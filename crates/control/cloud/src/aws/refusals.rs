@@ -14,7 +14,7 @@ pub(super) struct ClientTokens {
 }
 
 impl ClientTokens {
-    /// The first token is the name itself, as in every release.
+    /// The first token is the name itself, so a controller that restarts finds the volume that it was creating.
     pub fn current(&self, volume: &str) -> String {
         match self.numbers.iter().find(|(name, _)| name == volume) {
             Some((_, number)) => format!("{volume}-{number}"),

@@ -33,7 +33,9 @@ pub(crate) fn aggregated_rules(
     if is_up_to_date { None } else { Some(wanted) }
 }
 
-/// A rule as the API server stores it. An earlier release kept empty lists.
+/// A rule as the API server stores it.
+///
+/// Stored data: an earlier release kept empty lists.
 fn without_empty_lists(rule: &PolicyRule) -> PolicyRule {
     let mut rule = rule.clone();
     for list in

@@ -25,7 +25,7 @@ use crate::controller_ref;
 pub(crate) const HASH_LABEL: &str = "pod-template-hash";
 /// Upstream's characters for the decimal digits of a hash. Relabelling rules for logs and metrics rely on their being hexadecimal.
 const DIGITS: &[u8; 10] = b"456789bcdf";
-/// The characters of hashes up to 0.2.0.
+/// Stored data: the characters of an earlier release's hashes.
 const LEGACY_DIGITS: &[u8; 27] = b"bcdfghjklmnpqrstvwxz2456789";
 const HASH_LENGTH: usize = 10;
 /// What a name of 253 characters leaves for the Deployment's name, beside a hyphen and the hash.
@@ -42,8 +42,10 @@ fn without_hash_label(template: &PodTemplateSpec) -> Value {
     to_json_value(&template).expect("a typed object is always JSON")
 }
 
-/// The template as the API server would store it now. An earlier release stored zero values, and they stay in a ReplicaSet
-/// or ControllerRevision after the next write has dropped them from its owner.
+/// The template as the API server would store it now.
+///
+/// Stored data: an earlier release stored zero values, and they stay in a ReplicaSet or ControllerRevision after the next write has
+/// dropped them from its owner.
 fn normal_form(template: &PodTemplateSpec) -> Value {
     let mut object = json!({});
     object["template"] = without_hash_label(template);
@@ -90,8 +92,10 @@ pub(crate) fn are_equivalent(one: &PodTemplateSpec, two: &PodTemplateSpec) -> bo
     equal_ignoring_hash(one, two) || normal_form(one) == normal_form(two)
 }
 
-/// The set with the Deployment's template. An earlier release may have created several that differ in zero values only:
-/// the one that was rolled out last has the pods. Of those with the same revision it is the oldest.
+/// The set with the Deployment's template.
+///
+/// Stored data: an earlier release may have created several that differ in zero values only. The one that was rolled out last has the
+/// pods. Of those with the same revision it is the oldest.
 pub(crate) fn find_new(deployment: &Deployment, sets: &[Arc<ReplicaSet>]) -> Option<usize> {
     let mut order: Vec<usize> = (0..sets.len()).collect();
     order.stable_sort_by_key(|index| {
@@ -124,7 +128,7 @@ pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Strin
     hash_with_digits(template, collisions, DIGITS)
 }
 
-/// The hash that releases up to 0.2.0 gave the template.
+/// Stored data: the hash that an earlier release gave the template.
 pub(crate) fn legacy_hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     hash_with_digits(template, collisions, LEGACY_DIGITS)
 }

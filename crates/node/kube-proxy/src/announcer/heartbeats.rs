@@ -1,7 +1,7 @@
 //! Heartbeats on the link, which spare the servers' disks a renewal of each address's Lease every second.
 //!
 //! A node's heartbeat says that it announces every address whose Lease names it, if it is eligible for that. A holder stops
-//! renewing only while it hears all its rivals, so nodes of earlier versions and nodes on other links still see renewals.
+//! renewing only while it hears all its rivals, so nodes on other links still see renewals.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;

@@ -66,7 +66,7 @@ impl Layout {
         if text.contains(SYSTEMD) { Driver::Systemd } else { Driver::Cgroupfs }
     }
 
-    /// Where the network namespaces of sandboxes were mounted up to Skiff 0.2.
+    /// Stored data: where an earlier release had the network namespaces of sandboxes mounted.
     #[must_use]
     pub fn network_namespaces(&self) -> PathBuf {
         self.directory.join("state/io.containerd.grpc.v1.cri/netns")

@@ -95,8 +95,9 @@ impl Checkpoint {
         text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
     }
 
-    /// Refuses the policy `none` after `static`, whose containers would keep their CPUs. Earlier releases started beside a
-    /// checkpoint that upstream's kubelet had left, so only Skiff's own counts.
+    /// Refuses the policy `none` after `static`, whose containers would keep their CPUs.
+    ///
+    /// Stored data: an earlier release started beside a checkpoint that upstream's kubelet had left, so only Skiff's own counts.
     pub fn check_for_none_policy(self) -> Result<(), CheckpointError> {
         match self.skiff_format {
             Some(_) => Err(CheckpointError::OtherPolicy { configured: "none", stored: self.policy_name }),

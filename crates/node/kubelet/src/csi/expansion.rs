@@ -213,7 +213,7 @@ impl CsiManager {
         use ExpansionOutcome::{Completed, Skipped};
 
         let Some(mut volume) = PodVolume::published_at(&self.paths, target) else { return Ok(Skipped) };
-        // Earlier versions recorded no size.
+        // Stored data: an earlier release recorded no size.
         if volume.record.capacity_bytes.is_none() && source.record.capacity_bytes.is_some() {
             volume.record.capacity_bytes = source.record.capacity_bytes;
             volume.write(&self.paths)?;

@@ -52,7 +52,7 @@ pub(super) enum Publication {
     Absent,
     /// It was called, and may have done any part of its work.
     Uncertain,
-    /// Also assumed for the records of earlier releases.
+    /// Stored data: also assumed for the records of an earlier release, which have no state.
     #[default]
     Complete,
 }

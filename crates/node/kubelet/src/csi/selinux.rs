@@ -72,7 +72,7 @@ impl CsiManager {
 
         let Some(holder) = self.find_holder(volume)? else { return Ok(wanted) };
         match holder.record.selinux_label {
-            // Earlier releases mounted without the option, and a rolling update must not wait for its own old pod.
+            // Stored data: an earlier release mounted without the option, and a rolling update must not wait for its own old pod.
             None => Ok(None),
             mounted if mounted == wanted => Ok(wanted),
             Some(_) => bail!(

@@ -36,7 +36,9 @@ pub(crate) struct MountSpec<'a> {
     pub fs_type: &'a str,
     pub options: &'a [String],
     pub blank: Blank,
-    /// The UID of the VolumeAttachment; empty if there is none, or an earlier version attached it.
+    /// The UID of the VolumeAttachment; empty if there is none.
+    ///
+    /// Stored data: it is also empty if an earlier release attached the volume.
     pub attachment: &'a str,
 }
 

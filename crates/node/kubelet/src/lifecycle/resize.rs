@@ -92,7 +92,7 @@ struct RequestAndLimit {
     limit: Option<Quantity>,
 }
 
-/// A missing request is the limit: earlier releases ran static pods without that default.
+/// Stored data: a missing request is the limit, since an earlier release ran static pods without that default.
 fn request_and_limit(resources: &ResourceRequirements, name: &str) -> RequestAndLimit {
     let limit = quantity(resources.limits.as_ref(), name);
     RequestAndLimit { request: quantity(resources.requests.as_ref(), name).or(limit), limit }

@@ -19,7 +19,7 @@ pub(super) fn registration_patch(labels: &BTreeMap<String, String>, stored: &Obj
     let stored_labels = stored.labels.clone().unwrap_or_default();
     let mut labels = labels.clone();
 
-    // Release 0.3 ignored this label in the flag, and local PersistentVolumes select their node by it.
+    // Stored data: an earlier release ignored this label in the flag, and local PersistentVolumes select their node by it.
     let node_name = stored.name.as_ref();
     if stored_labels.get(HOSTNAME_LABEL) == node_name && labels.get(HOSTNAME_LABEL) != node_name {
         tracing::warn!(

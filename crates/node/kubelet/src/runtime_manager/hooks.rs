@@ -89,5 +89,7 @@ pub(crate) async fn run(
         let duration = Duration::from_secs(u64::try_from(sleep_action.seconds).unwrap_or(0));
         tokio::time::sleep(duration.min(timeout)).await;
     }
+
+    // Stored data: a `tcpSocket` hook does nothing. Upstream fails it, which would kill the containers of stored workloads.
     Ok(None)
 }

@@ -119,7 +119,8 @@ pub(crate) fn by_name(files: &BTreeMap<String, Pod>) -> DesiredPods {
 fn decode_manifest(bytes: &[u8], config: &Config) -> Result<Pod, ManifestError> {
     let mut text =
         decode::yaml::text(bytes).map_err(|error| ManifestError::Syntax(error.to_string()))?.into_owned();
-    // Earlier releases ended a block scalar with a newline even at the end of a file without one. The hash must not change.
+    // Stored data: an earlier release ended a block scalar with a newline even at the end of a file without one. The hash must
+    // not change.
     if !text.ends_with('\n') {
         text.push('\n');
     }

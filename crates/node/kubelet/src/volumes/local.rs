@@ -29,8 +29,8 @@ fn device_size(device: &Path) -> std::io::Result<u64> {
     File::open(device)?.seek(SeekFrom::End(0))
 }
 
-/// Up to 0.2.0, `fsGroup` did not apply to local-path volumes, so their files kept their modes from one pod to the next. Manifests
-/// rely on that: PostgreSQL does not start once its directory is writable by the group.
+/// The files of a local-path volume keep their modes from one pod to the next, as on k3s's hostPath volumes. Manifests rely on
+/// that: PostgreSQL does not start once its directory is writable by the group.
 fn default_change_policy(bound: &BoundVolume<'_>) -> ChangePolicy {
     if is_local_path(&bound.persistent) { ChangePolicy::OnRootMismatch } else { ChangePolicy::Always }
 }

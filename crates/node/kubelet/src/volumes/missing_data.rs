@@ -231,7 +231,7 @@ impl VolumeManager {
             "type": DATA_MISSING, "status": "True", "reason": loss.reason(), "message": message,
             "lastTransitionTime": rfc3339(since),
         })];
-        // For a volume from an earlier release, the evidence may be this pod, which a user may now delete.
+        // Stored data: for a volume from an earlier release, the evidence may be this pod, which a user may now delete.
         if !is_initialized(claim) && was_used_here(pod, bound) {
             conditions.push(initialized_condition(now));
         }
@@ -288,7 +288,7 @@ impl VolumeManager {
             return Ok(());
         }
 
-        // Other volumes worked without the record in earlier releases, and must also work while the API takes no writes.
+        // Other volumes do not need the record, and must also work while the API takes no writes.
         let is_required = ends_loss || (is_local_path(&bound.persistent) && !was_used_here(pod, bound));
         match self.patch_conditions(claim, conditions).await {
             Err(error) if !is_required => {

@@ -1,8 +1,10 @@
 //! Shows a PVC's volume at upstream's place in the pod's directory, where backup tools read it: `volumes/PLUGIN/NAME` or
 //! `volumeDevices/PLUGIN/NAME`, with the name of the PersistentVolume.
 //!
-//! Most volumes are mounted there anyway. The exceptions are devices, local directories, which containers get directly, and the
-//! volumes of pods that an earlier release started. As upstream, a hostPath volume has no such place.
+//! Most volumes are mounted there anyway. The exceptions are devices, and local directories, which containers get directly. As
+//! upstream, a hostPath volume has no such place.
+//!
+//! Stored data: the volumes of pods that an earlier release started are mounted elsewhere too.
 
 use std::io;
 use std::path::{Path, PathBuf};

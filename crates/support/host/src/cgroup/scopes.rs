@@ -38,7 +38,7 @@ pub async fn start_scope(
     let oom_policy = if oom_kills_all { "kill" } else { "continue" };
     let oom_property = property("OOMPolicy", Value::Text(oom_policy.to_owned()));
     let outcome = match systemd.start_unit(name, [properties.as_slice(), &[oom_property]].concat()).await {
-        // The scopes of older versions have no such property.
+        // The scopes of older versions of systemd have no such property.
         Err(error) if is_method_error(&error, "PropertyReadOnly") => {
             systemd.start_unit(name, properties).await?
         }

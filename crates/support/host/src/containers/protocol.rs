@@ -1,7 +1,7 @@
 //! What a monitor and the runtime exchange. The monitor program compiles this file too, so it uses only `std`.
 //!
-//! A monitor outlives upgrades, so a runtime must understand the monitors of all earlier releases: never change the
-//! meaning of a frame or of a status field.
+//! Stored data: a monitor outlives upgrades, so a runtime must understand the monitors of all earlier releases. Never
+//! change the meaning of a frame or of a status field.
 
 /// The monitor's socket, in the directory of its process.
 pub const SOCKET_FILE: &str = "monitor.sock";

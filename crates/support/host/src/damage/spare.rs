@@ -1,7 +1,7 @@
 //! A second copy of a small record that nothing else can rebuild, called `.NAME.spare`.
 //!
-//! It is used only if the record is damaged. A missing record stays missing, because earlier releases and administrators remove
-//! records without knowing of their copies.
+//! It is used only if the record is damaged. A missing record stays missing, because administrators remove records
+//! without knowing of their copies.
 
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};

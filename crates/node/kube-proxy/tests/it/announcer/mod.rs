@@ -48,7 +48,7 @@ fn the_lease_is_renewed_only_for_rivals_that_send_no_heartbeats() {
         lan.start("n1");
         lan.service(json!({})).await;
         lan.until("n1 replies", async |lan| lan.repliers().await == [lan.mac("n1")]).await;
-        // n2 may run an earlier version, or be on another link.
+        // n2 may be on another link.
         let first = lan.lease_version().await;
         lan.until("n1 renews", async |lan| lan.lease_version().await != first).await;
 

@@ -155,7 +155,7 @@ fn another_kubelets_paths_are_left_alone_and_taken_once_they_are_free() {
     assert_eq!(cluster.inside(listing), before);
     assert_eq!(cluster.inside(FIND_KUBELET), "");
 
-    // Now the pod's directory is as version 0.2 leaves it, and the paths are free.
+    // Now the pod's directory is as an earlier release left it, and the paths are free.
     let containers = cluster.inside(TASKS);
     cluster.inside("pkill -STOP --full '[s]kiff agent'");
     cluster.inside(&format!(

@@ -171,6 +171,7 @@ install_service() { # install_service FLAG...
   elif [ -d /run/systemd/system ]; then
     "$work/skiff" upgrade
   else
+    "$work/skiff" service check-upgrade || fail "nothing was installed"
     install_binary
     echo "systemd is not running, so restart Skiff yourself"
   fi

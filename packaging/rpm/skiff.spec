@@ -1,4 +1,4 @@
-# scripts/package defines the version, and provides the files that the .deb has too.
+# scripts/package defines the versions, and provides the files that the .deb has too.
 Name: skiff
 Version: %{skiff_version}
 Release: 1
@@ -26,6 +26,20 @@ agent" with the server's URL and a token.
 %doc /usr/share/doc/skiff
 %doc /usr/share/man/man1/*
 
+# Only adjacent releases replace each other. A binary that does not run says nothing, and may be replaced.
+%pre
+[ "$1" -gt 1 ] || exit 0
+installed=$(/usr/bin/skiff --version | sed -n 's/.*+skiff-\([0-9]*\.[0-9]*\).*/\1/p')
+case $installed in
+  "" | %{previous_release} | %{own_release} | %{next_release}) exit 0 ;;
+esac
+if printf '%%s\n' "$installed" %{own_release} | sort --version-sort --check=quiet; then
+  echo "skiff: the installed $installed is too old for %{version}; upgrade to %{previous_release} first. Nothing was changed." >&2
+else
+  echo "skiff: cannot go back from $installed to %{version}; go back one release at a time. Nothing was changed." >&2
+fi
+exit 1
+
 # After an upgrade, takes a snapshot, then updates and restarts the units that run the packaged binary. Containers keep running.
 %post
 runs_package() { grep -qs '^ExecStart="/usr/bin/skiff"' "/etc/systemd/system/skiff-$1.service"; }
@@ -37,6 +51,10 @@ if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
   echo "skiff: cannot load br_netfilter, which pods need. Install the modules of this kernel." >&2
 fi
 
+if { runs_package server || runs_package agent; } && ! /usr/bin/skiff service check-upgrade; then
+  echo "skiff: the service was not restarted. Upgrade that machine, and then run: dnf reinstall skiff" >&2
+  exit 1
+fi
 if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then
   echo "skiff: the server was not restarted. To upgrade without a snapshot, run: systemctl restart skiff-server" >&2
   exit 1

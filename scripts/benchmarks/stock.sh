@@ -81,9 +81,8 @@ END
     --conntrack-max-per-core 0 --conntrack-min 0 --conntrack-tcp-timeout-established 0s --conntrack-tcp-timeout-close-wait 0s
 }
 
-# A node is Ready before its self-test has ended, whose sandboxes would count as idle load. A release before 0.4 has none.
-wait_for_self_test() { # wait_for_self_test BINARY
-  [[ $("$1" agent --help) = *--disable-self-test* ]] || return 0
+# A node is Ready before its self-test has ended, whose sandboxes would count as idle load.
+wait_for_self_test() {
   wait_for 120 "the self-test" test -s "$data/agent/self-test.json"
 }
 
@@ -91,7 +90,7 @@ wait_for_self_test() { # wait_for_self_test BINARY
 stop_skiff() {
   inside pkill --full '^[^ ]+ (agent|server) --data-dir'
   wait_for 30 "the end of Skiff's processes" inside sh -c "! pgrep --full '^[^ ]+ (agent|server) --data-dir'"
-  # The agent would have restarted it. An earlier release has none.
+  # The agent would have restarted it.
   inside pkill --full '^[^ ]+ dns-daemon --data-dir' || [ $? = 1 ]
   inside nft flush ruleset
 }

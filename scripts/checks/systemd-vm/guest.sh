@@ -181,7 +181,7 @@ upgrade() {
   local container
   container=$(witness_pid)
 
-  step "the package updates the unit of 0.2.0, and keeps a drop-in"
+  step "the package updates a unit without blocks, and keeps a drop-in"
   systemctl stop skiff-server-shutdown
   rm /etc/systemd/system/skiff-server-*.service
   sed s,/usr/local/bin,/usr/bin, /test/skiff-server-b6b25c32.service >$unit
@@ -192,8 +192,6 @@ upgrade() {
   prints 2min property WatchdogUSec
   prints 3s property RestartUSec
   wait_for_node
-
-  go_back_and_forth
   prints "$container" witness_pid
 
   step "pods stop gracefully even if the service is stopped"
@@ -203,29 +201,6 @@ upgrade() {
   echo "LABEL=late $data ext4 nofail,x-systemd.device-timeout=5s 0 0" >>/etc/fstab
   pass
   systemctl reboot
-}
-
-go_back_and_forth() {
-  step "a binary that reports nothing to systemd still starts"
-  mv /usr/bin/skiff /usr/bin/skiff.new
-  if [ -e /test/released ]; then
-    cp /test/released /usr/bin/skiff
-  else
-    # shellcheck disable=SC2016 # The stand-in expands it.
-    printf '#!/bin/sh\n[ "$1" = server ] || exit 2\nexec sleep infinity\n' | install /dev/stdin /usr/bin/skiff
-  fi
-  timeout 300 systemctl restart skiff-server
-  prints exec property Type
-  prints 0 property WatchdogUSec
-  [ ! -e /test/released ] || wait_for_node
-
-  step "a new binary that an older version has put in place updates the unit itself"
-  mv /usr/bin/skiff.new /usr/bin/skiff
-  systemctl restart skiff-server
-  eventually prints notify property Type
-  # This process was given no socket to report to.
-  prints 0 property WatchdogUSec
-  wait_for_node
 }
 
 late_disk() {

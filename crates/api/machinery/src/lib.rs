@@ -26,6 +26,7 @@ pub mod partial;
 pub mod patch;
 pub mod quantity;
 pub mod range;
+pub mod release;
 pub mod reprint;
 pub mod resource;
 pub mod scan;

@@ -19,7 +19,7 @@ use crate::service::{
     systemctl, unit_name,
 };
 use crate::trial::Trial;
-use crate::{environment, joining, node_check, openrc, secrets, units};
+use crate::{environment, joining, node_check, openrc, secrets, units, versions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -54,6 +54,10 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     origin.environment.extend(line.variables);
     let variables = environment::service_variables(&origin.environment)?;
 
+    if flags.root == Path::new("/") {
+        versions::check_replacement(parse).await.context("nothing was installed")?;
+    }
+
     let binary = flags.root.join(BINARY);
     let own = std::env::current_exe().context("cannot find the running executable")?;
     let packaged = flags.root == Path::new("/") && is_packaged(&own);
@@ -63,7 +67,6 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         Trial::below(&flags.root, role).commit()?;
     }
 
-    secrets::migrate_unit(&flags.root).await?;
     let command = match token {
         Some(token) => secrets::move_token(&flags.root, role, &typed, &token)?,
         None => typed,

@@ -42,7 +42,7 @@ pub async fn report(data_dir: &Path, program: &Path, arguments: &[String]) -> Re
     Ok(())
 }
 
-/// Whether the node has a report, and it shows nothing that keeps pods from starting. Versions before 0.4.0 write none.
+/// Whether the node has a report, and it shows nothing that keeps pods from starting.
 pub fn can_start_pods(data_dir: &Path) -> bool {
     Report::read(data_dir)
         .is_ok_and(|report| report.has_tried_to_start_pods() && report.why_pods_cannot_start().is_none())

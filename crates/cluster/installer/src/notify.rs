@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 /// The boot and `systemctl start` wait for the report. A service may wait without limit for an address, a quorum or its server, so
-/// after this time it reports that it has started all the same. Older versions of `skiff upgrade` give systemctl 30 seconds.
+/// after this time it reports that it has started all the same.
 const LONGEST_START: Duration = Duration::from_secs(15);
 
 static READY: Notify = Notify::const_new();

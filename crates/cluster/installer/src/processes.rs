@@ -99,12 +99,21 @@ pub(crate) fn find_other_node() -> Result<Option<String>> {
     Ok(names.find(|name| ["k3s", "kubelet", "kubelite"].contains(&name.as_str())))
 }
 
+/// Whether a process belongs to this one's user, and is in no container.
+pub(crate) fn is_own_process(process: &Identity) -> bool {
+    // In /proc, root also owns the files of a process that may not be dumped, but not its directory.
+    let owner = |directory: String| offload::fs::metadata(directory).map(|found| found.uid()).ok();
+    owner(format!("/proc/{}", process.pid)) == owner("/proc/self".to_owned())
+        && shares_namespace(process, "pid")
+        && shares_namespace(process, "user")
+}
+
 fn program_name(process: &Identity) -> Option<String> {
     Some(process.program()?.file_name()?.to_string_lossy().into_owned())
 }
 
 /// Whether it is in this process's namespace of that kind.
-pub(crate) fn shares_namespace(process: &Identity, kind: &str) -> bool {
+fn shares_namespace(process: &Identity, kind: &str) -> bool {
     file_id(Path::new(&format!("/proc/{}/ns/{kind}", process.pid)))
         == file_id(&Path::new("/proc/self/ns").join(kind))
 }

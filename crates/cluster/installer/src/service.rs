@@ -4,20 +4,21 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use data_dir::layout::ADMIN_KUBECONFIG;
 use host::process::{Command, LinuxRunner, Runner};
 use offload::PathExt;
 use settings::command_line::{CommandLine, Origin};
+
+use crate::processes::is_own_process;
 
 /// The installed binary, relative to the root directory.
 pub const BINARY: &str = "usr/local/bin/skiff";
 /// The binary of the .deb and the RPM.
 pub const PACKAGED_BINARY: &str = "/usr/bin/skiff";
 /// One of these exists while the .deb or the RPM is installed.
-const PACKAGE_MARKERS: [&str; 2] = ["/var/lib/dpkg/info/skiff.list", "/usr/share/skiff/installed-by-rpm"];
+const PACKAGE_MARKERS: [&str; 2] = ["/var/lib/dpkg/info/skiff.md5sums", "/usr/share/skiff/installed-by-rpm"];
 /// Where root keeps a kubectl that was taken from an image.
 pub const CACHE_DIR: &str = "/var/cache/skiff";
-/// The backup of the binary that an interrupted `skiff upgrade` of 0.2.0 or earlier leaves.
-pub const PREVIOUS_BINARY: &str = "skiff.previous";
 /// The directory of systemd units.
 pub const UNIT_DIRECTORY: &str = "etc/systemd/system";
 /// Exists if systemd is running.
@@ -48,6 +49,43 @@ pub struct Service {
 
 /// Parses a command line without the program's name. The binary provides this, since it defines the flags.
 pub type ParseService = fn(&[String], &Origin) -> Result<Service>;
+
+/// The process of a running service.
+pub(crate) struct ServiceProcess {
+    pub pid: i32,
+    arguments: Vec<String>,
+}
+
+impl ServiceProcess {
+    /// The process that runs `binary` in this role.
+    pub fn find(binary: &Path, role: &str) -> Result<Option<ServiceProcess>> {
+        for process in host::process::all().context("cannot list processes")? {
+            let arguments = process.arguments();
+            // Any user and any container can choose its arguments.
+            if let [program, command, ..] = arguments.as_slice()
+                && Path::new(program) == binary
+                && command == role
+                && is_own_process(&process)
+            {
+                return Ok(Some(ServiceProcess { pid: process.pid, arguments }));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn read_flags(&self, parse: ParseService) -> Result<Service> {
+        let origin = Origin::of_process(self.pid).context("cannot read its environment")?;
+        parse(&self.arguments[1..], &origin).context("cannot parse its command line")
+    }
+}
+
+/// A client with the credentials of a service: those of an agent that has joined `server`, or else the administrator's.
+pub(crate) fn connect(server: Option<&str>, data_dir: &Path) -> Result<kube::Client> {
+    match server {
+        Some(server) => join::agent::node_client(server, data_dir),
+        None => Ok(api_client::connect::from_kubeconfig(&data_dir.join(ADMIN_KUBECONFIG))?),
+    }
+}
 
 /// The unit that runs `role`.
 pub fn unit_name(role: &str) -> String {

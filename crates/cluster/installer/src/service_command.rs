@@ -12,7 +12,7 @@ use kubelet::managed_runtime::choice::RuntimeChoice;
 
 use crate::processes::{is_runtime_process, is_skiff, terminate_all};
 use crate::service::{ParseService, ROLES};
-use crate::{units, upgrade};
+use crate::{units, upgrade, versions};
 
 const GRACE_LIMITS: GraceLimits =
     GraceLimits { regular: Duration::from_secs(60), critical: Duration::from_secs(20) };
@@ -24,6 +24,8 @@ const SANDBOX_TIMEOUT: Duration = Duration::from_secs(10);
 pub enum ServiceCommand {
     /// Update the systemd units that run this binary
     Refresh,
+    /// Fail unless this binary may replace that of the installed service
+    CheckUpgrade,
     /// If the machine is shutting down, stop its pods gracefully, and then Skiff
     Shutdown {
         /// Data directory of the installation
@@ -52,7 +54,13 @@ pub async fn run(
     terminated: impl Future<Output = ()>,
 ) -> Result<()> {
     match command {
-        ServiceCommand::Refresh => units::refresh_installed().await,
+        ServiceCommand::Refresh => {
+            for role in ROLES {
+                versions::check_trial(role).await?;
+            }
+            units::refresh_installed().await
+        }
+        ServiceCommand::CheckUpgrade => versions::check_replacement(parse).await,
         ServiceCommand::Shutdown { directory } => shut_down(&directory).await,
         ServiceCommand::Upgrade { role, digest, timeout } => tokio::select! {
             outcome = upgrade::run_staged(role, digest, timeout, parse) => outcome,

@@ -22,7 +22,7 @@ pub(crate) struct Trial {
     /// The new binary before its trial.
     pub staged: PathBuf,
     /// The old binary during the trial.
-    fallback: PathBuf,
+    pub fallback: PathBuf,
     /// The drop-in.
     guard: PathBuf,
     lock: PathBuf,
@@ -68,7 +68,7 @@ impl Trial {
         self.fallback.is_present()
     }
 
-    /// Writes the drop-in. `ExecCondition` runs before the unit's `ExecStartPre`, which already calls the binary.
+    /// Writes the drop-in. `ExecCondition` runs before an administrator's `ExecStartPre`, which may call the binary.
     pub fn write_guard(&self) -> Result<()> {
         let [fallback, installed, lock] =
             [&self.fallback, &self.installed, &self.lock].map(|path| path.display());

@@ -13,12 +13,10 @@ use offload::PathExt;
 
 use crate::processes::{DATA_DIR, data_dir_of};
 use crate::service::{ROLES, UNIT_DIRECTORY, installed_path, is_systemd_running, systemctl, unit_name};
-use crate::{environment, oom};
+use crate::{environment, migrations, oom};
 
 const BLOCK_START: &str = "# Skiff rewrites this block. Override it with `systemctl edit`.";
 const BLOCK_END: &str = "# End of Skiff's block.";
-/// The type of the units of versions up to 0.2.0, which report nothing to systemd.
-const OLDER_TYPE: &str = "Type=exec";
 
 /// The service and its two companions.
 pub(crate) fn all_names(role: &str) -> [String; 3] {
@@ -93,7 +91,6 @@ impl Units<'_> {
     }
 
     fn with_blocks(&self, service: &str) -> String {
-        let name = unit_name(self.role);
         let shutdown = shutdown_unit_name(self.role);
         let mounts = self.render_mounts();
         let unit_section = format!(
@@ -104,9 +101,7 @@ impl Units<'_> {
              {mounts}{BLOCK_END}\n"
         );
 
-        // A downgrade may only replace the binary, so the unit itself has to detect it. `daemon-reload` does not change the
-        // watchdog of a start that has begun, but `systemd-notify` does. SIGKILL leaves no core file, which would hold Secrets.
-        let binary = quote_argument(self.binary);
+        // SIGKILL leaves no core file, which would hold Secrets.
         let score = oom::SCORE;
         let service_section = format!(
             "[Service]\n{BLOCK_START}\n\
@@ -116,12 +111,6 @@ impl Units<'_> {
              WatchdogSec=120s\n\
              WatchdogSignal=SIGKILL\n\
              OOMScoreAdjust={score}\n\
-             # Versions up to 0.2.0 report nothing to systemd. Before one of them starts, this stops expecting reports.\n\
-             ExecStartPre=-/bin/sh -c '\"$$0\" service --help >/dev/null 2>&1 || ! grep -q ^Watchdog \"$$1\" || \
-             {{ systemd-notify WATCHDOG_USEC=0; \
-             cp -p \"$$1\" \"$$1~\" && sed -i -e /^Type=/s/notify/exec/ -e /^Watchdog/d -e /^Notify/d \"$$1~\" && \
-             sync \"$$1~\" && mv \"$$1~\" \"$$1\" && systemctl daemon-reload; }}' \
-             {binary} /{UNIT_DIRECTORY}/{name}\n\
              {BLOCK_END}\n"
         );
 
@@ -201,13 +190,17 @@ fn follow_links(mut path: PathBuf) -> PathBuf {
 }
 
 fn without_blocks(service: &str) -> String {
+    if !service.contains(BLOCK_START) {
+        return migrations::remove_service_type(service);
+    }
+
     let mut text = service.to_owned();
     while let Some((before, rest)) = text.split_once(BLOCK_START)
         && let Some((_, after)) = rest.split_once(&format!("{BLOCK_END}\n"))
     {
         text = format!("{before}{after}");
     }
-    text.replace(&format!("\n{OLDER_TYPE}\n"), "\n")
+    text
 }
 
 fn write_if_changed(path: &Path, text: &str) -> Result<bool> {
@@ -293,7 +286,7 @@ pub(crate) async fn refresh_installed() -> Result<()> {
     Ok(())
 }
 
-/// Updates the units if this process is the installed service. An older version may have performed the upgrade, and config.yaml may
+/// Updates the units if this process is the installed service. The binary may have been replaced by hand, and config.yaml may
 /// name another data directory by now.
 pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
     let Some(service) = read_installed(role)? else { return Ok(()) };
@@ -308,22 +301,6 @@ pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
 
     let binary = std::env::current_exe().context("cannot find the running executable")?;
     Units { root: Path::new("/"), role, binary: &binary, data_dir }.refresh(&service).await
-}
-
-/// Returns to the single unit of versions up to 0.2.0.
-pub(crate) async fn revert(role: &str) -> Result<()> {
-    let Some(service) = read_installed(role)?.filter(|text| text.contains(BLOCK_START)) else {
-        return Ok(());
-    };
-    let [name, companions @ ..] = all_names(role);
-    let older = without_blocks(&service).replacen("[Service]\n", &format!("[Service]\n{OLDER_TYPE}\n"), 1);
-
-    stop_companions(role).await?;
-    write_if_changed(&installed_path(&name), &older)?;
-    for name in companions {
-        host::remove::remove_tree(&installed_path(&name)).with_context(|| format!("cannot remove {name}"))?;
-    }
-    systemctl(&["daemon-reload"]).await
 }
 
 /// Stops the companions, which leaves the pods running.
@@ -363,7 +340,7 @@ mod tests {
     fn an_update_keeps_edits_and_replaces_only_its_blocks() {
         let edited = "[Unit]\nAfter=vpn.service\n\n[Service]\nType=exec\nOOMScoreAdjust=-500\n";
         let updated = units(Path::new("/first")).with_blocks(edited);
-        assert!(updated.contains("\nType=notify\n") && !updated.contains(OLDER_TYPE), "{updated}");
+        assert!(updated.contains("\nType=notify\n") && !updated.contains("Type=exec"), "{updated}");
         assert!(
             updated.contains("\nAfter=vpn.service\n") && updated.ends_with("\nOOMScoreAdjust=-500\n"),
             "{updated}"

@@ -9,23 +9,19 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use clap::Args;
-use data_dir::layout::ADMIN_KUBECONFIG;
-use host::process::ProcessError;
-use join::skew::{self, Skew};
-use kubelet::config::RuntimeKind;
-use kubelet::managed_runtime::choice::RuntimeChoice;
+use join::skew;
 use offload::PathExt;
 use serde_json::Value;
-use settings::command_line::Origin;
 
 use crate::binary::{check_digest, parse_digest};
 use crate::node_check;
 use crate::processes::{is_skiff, terminate_all};
 use crate::service::{
-    BINARY, PACKAGED_BINARY, ParseService, ROLES, Service, has_unit, install_binary, is_systemd_running,
-    runs_packaged_binary, systemctl, unit_name,
+    BINARY, PACKAGED_BINARY, ParseService, ROLES, Service, ServiceProcess, connect, has_unit, install_binary,
+    is_systemd_running, runs_packaged_binary, systemctl, unit_name,
 };
 use crate::trial::{Trial, remove_if_exists};
+use crate::versions::{Peers, version_of};
 
 /// Interval of readiness polls. There is nothing to watch while the server restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,8 +31,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the new processes must keep running once they are ready.
 const STABLE_TIME: Duration = Duration::from_secs(3);
-/// The exit status of a binary that does not have a command.
-const UNKNOWN_COMMAND: i32 = 2;
 
 /// Flags of `skiff upgrade`.
 #[derive(Args, Clone, Debug)]
@@ -72,24 +66,6 @@ impl UpgradeFlags {
         }
         Ok(path)
     }
-}
-
-/// Refuses a binary from before the built-in runtime on a node that uses it. It would start every pod again in containerd.
-async fn check_container_runtime(binary: &Path, data_dir: &Path) -> Result<()> {
-    let choice = RuntimeChoice::read(data_dir)?;
-    if choice.runtime != Some(RuntimeKind::Builtin) || choice.endpoint.is_some() {
-        return Ok(());
-    }
-
-    // A binary that fails in any other way is rolled back when it does not become ready.
-    let help = host::process::run(&binary.to_string_lossy(), &["runtime", "--help"]).await;
-    if matches!(help, Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. })) {
-        bail!(
-            "{} has no built-in runtime; first move this node to --container-runtime containerd",
-            binary.display()
-        );
-    }
-    Ok(())
 }
 
 /// Checks, replaces, restarts, and waits until the new one is ready.
@@ -189,8 +165,8 @@ async fn upgrade_service(
     );
 
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
-    service.check_version_skew(&to).await?;
-    check_container_runtime(&new, &service.data_dir).await?;
+    let peers = Peers::read(role, service.client()?).await;
+    peers.context("cannot check the version skew with the API server")?.check_upgrade(&to)?;
 
     if !flags.no_snapshot
         && let Some(installation) = service.installation.clone()
@@ -200,7 +176,6 @@ async fn upgrade_service(
             .await
             .context("nothing was upgraded; --no-snapshot skips the snapshot")?;
     }
-    crate::secrets::migrate_unit(Path::new("/")).await?;
 
     if !trial.staged.real_path().is_ok_and(|staged| staged == new) {
         install_binary(&new, &trial.staged)?;
@@ -228,23 +203,6 @@ fn describe_outcome(unit: &str, old: Build<'_>, new: Build<'_>) -> String {
         format!("replaced build {old_build} of {unit} with build {new_build}; both are {to}")
     } else {
         format!("restarted {unit}, which already had build {new_build} of {to}")
-    }
-}
-
-pub(crate) async fn version_of(program: &Path) -> Result<String> {
-    let name = program.display();
-    let path = program.to_str().with_context(|| format!("the path {name} is not valid UTF-8"))?;
-    let output = host::process::run(path, &["--version"]).await.map_err(|error| match error {
-        ProcessError::Io { source, .. } if source.kind() == std::io::ErrorKind::PermissionDenied => {
-            anyhow::anyhow!("{name} is not executable (chmod +x)")
-        }
-        other => anyhow::Error::new(other).context(format!("{name} cannot be run on this machine")),
-    })?;
-
-    let printed = String::from_utf8_lossy(&output.stdout);
-    match printed.trim().strip_prefix("skiff ") {
-        Some(version) if version.starts_with('v') => Ok(version.to_owned()),
-        _ => bail!("{name} is not Skiff: --version printed {:?}", printed.trim()),
     }
 }
 
@@ -276,20 +234,6 @@ async fn replace_binary(service: &impl Restart, trial: &Trial, from: &str, to: &
     Err(error.context(format!("upgrade to {to} failed; rolled back to {from}, which is ready")))
 }
 
-/// The PID and the command line of the process that runs `binary` in this role.
-fn find_process(binary: &Path, role: &str) -> Result<Option<(i32, Vec<String>)>> {
-    for process in host::process::all().context("cannot list processes")? {
-        let arguments = process.arguments();
-        if let [program, command, ..] = arguments.as_slice()
-            && Path::new(program) == binary
-            && command == role
-        {
-            return Ok(Some((process.pid, arguments)));
-        }
-    }
-    Ok(None)
-}
-
 /// The service that `skiff install` set up on this machine.
 #[derive(Clone)]
 struct InstalledService {
@@ -309,13 +253,10 @@ impl InstalledService {
         let binary =
             if runs_packaged_binary(role)? { PACKAGED_BINARY.into() } else { Path::new("/").join(BINARY) };
         let unit = unit_name(role);
-        let (pid, arguments) =
-            find_process(&binary, role)?.with_context(|| format!("{unit} is not running; start it first"))?;
+        let process = ServiceProcess::find(&binary, role)?
+            .with_context(|| format!("{unit} is not running; start it first"))?;
 
-        let origin =
-            Origin::of_process(pid).with_context(|| format!("cannot read the environment of {unit}"))?;
-        let Service { node, data_dir, server, installation, .. } = parse(&arguments[1..], &origin)
-            .with_context(|| format!("cannot parse the command line of {unit}"))?;
+        let Service { node, data_dir, server, installation, .. } = process.read_flags(parse).context(unit)?;
         if role == "agent" && server.is_none() {
             bail!("the agent was started without --server; upgrade the server that runs it");
         }
@@ -323,21 +264,8 @@ impl InstalledService {
         Ok(InstalledService { role, node, data_dir, server_url: server, installation, ready_timeout })
     }
 
-    async fn check_version_skew(&self, new: &str) -> Result<()> {
-        let failure = "cannot check the version skew with the API server";
-        if self.role == "agent" {
-            let server = self.get_json("/version").await.context(failure)?;
-            return skew::check_node_upgrade(new, api_client::version::real_version(&server));
-        }
-
-        let nodes = self.get_json("/api/v1/nodes").await.context(failure)?;
-        for node in nodes["items"].array_or_empty() {
-            let version = node["status"]["nodeInfo"]["kubeletVersion"].str_or_empty();
-            if let Skew::Refused(why) = skew::check_node(version, new) {
-                bail!("node {}: {why}", node["metadata"]["name"].str_or_empty());
-            }
-        }
-        Ok(())
+    fn client(&self) -> Result<kube::Client> {
+        connect(self.server_url.as_deref(), &self.data_dir)
     }
 
     async fn get_json(&self, path: &str) -> Result<Value> {
@@ -346,11 +274,7 @@ impl InstalledService {
     }
 
     async fn get_text(&self, path: &str) -> Result<String> {
-        let client = match &self.server_url {
-            Some(server) => join::agent::node_client(server, &self.data_dir)?,
-            None => api_client::connect::from_kubeconfig(&self.data_dir.join(ADMIN_KUBECONFIG))?,
-        };
-
+        let client = self.client()?;
         let request = http::Request::get(path).body(Vec::new()).context("invalid request")?;
         let response = tokio::time::timeout(REQUEST_TIMEOUT, client.request_text(request)).await;
         response
@@ -426,12 +350,8 @@ impl InstalledService {
 
     async fn restart_until_ready(&self, version: &str) -> Result<()> {
         // Each version writes its own units. If that fails, the service tries again when it starts.
-        match host::process::run(&format!("/{BINARY}"), &["service", "refresh"]).await {
-            Ok(_) => {}
-            Err(ProcessError::Failed { status: UNKNOWN_COMMAND, .. }) => {
-                crate::units::revert(self.role).await?
-            }
-            Err(error) => tracing::warn!(%error, "failed to update the systemd units"),
+        if let Err(error) = host::process::run(&format!("/{BINARY}"), &["service", "refresh"]).await {
+            tracing::warn!(%error, "failed to update the systemd units");
         }
 
         systemctl(&["restart", &unit_name(self.role)]).await?;
@@ -475,8 +395,6 @@ impl Restart for InstalledService {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     /// Starts only if the binary's contents are the expected version.
@@ -517,25 +435,5 @@ mod tests {
         assert_eq!(outcome("v2", "bb"), "upgraded unit from v1 to v2");
         assert_eq!(outcome("v1", "bb"), "replaced build aa of unit with build bb; both are v1");
         assert_eq!(outcome("v1", "aa"), "restarted unit, which already had build aa of v1");
-    }
-
-    #[tokio::test]
-    async fn other_binaries_are_rejected() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let file = directory.path().join("program");
-        let cases = [
-            ("#!/bin/sh\necho skiff v1.2.3+skiff-4.5.6", 0o755, "v1.2.3+skiff-4.5.6"),
-            ("#!/bin/sh\necho other 1.0", 0o755, "is not Skiff: --version printed \"other 1.0\""),
-            ("#!/bin/sh\nexit 3", 0o755, "cannot be run on this machine"),
-            ("#!/bin/sh\necho skiff v1", 0o644, "is not executable"),
-        ];
-        for (text, mode, wanted) in cases {
-            host::files::write_atomic(&file, text.as_bytes(), mode).expect("a file");
-            std::fs::set_permissions(&file, std::fs::Permissions::from_mode(mode)).expect("permissions");
-            let printed = version_of(&file).await.unwrap_or_else(|error| format!("{error:#}"));
-            assert!(printed.contains(wanted), "{text:?}: {printed}");
-        }
-        let gone = version_of(&directory.path().join("gone")).await.expect_err("no file");
-        assert!(format!("{gone:#}").contains("No such file"), "{gone:#}");
     }
 }

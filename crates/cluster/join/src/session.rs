@@ -118,9 +118,7 @@ impl Session {
                  DATA_DIR/server/token; an agent can also use a token from `skiff token create`"
             ),
             StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => {
-                bail!(
-                    "{server} does not support server tokens; upgrade it, or use a token from `skiff token create`"
-                )
+                bail!("{server} is not a `skiff server`, and takes no server token; use a bootstrap token")
             }
             _ => bail!("cannot join {server}: {}", error_message(status, &response)),
         }

@@ -1,9 +1,11 @@
-//! The version skew policy: between a node and its control plane, and between Skiff and stored data. Pure.
+//! The version skew policy: between a node and its control plane, and between Skiff and stored data. Pure. It has upstream's
+//! rules for the versions of Kubernetes, and lets only adjacent releases of Skiff meet.
 //!
 //! Skewed versions interoperate because nodes patch their status, and the API keeps the fields that a client did not
 //! send.
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
+use api_machinery::release::{self, Release};
 
 /// Minor versions that a node may be behind its control plane, as in upstream's version skew policy for the kubelet.
 const MAX_MINORS_BEHIND: u32 = 3;
@@ -13,7 +15,7 @@ const MAX_MINORS_AHEAD: u32 = 1;
 /// The result of a version skew check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Skew {
-    /// The minor versions are equal.
+    /// The releases are equal.
     None,
     /// Supported, with a warning.
     Warned(String),
@@ -23,16 +25,27 @@ pub enum Skew {
 
 /// Checks the skew between a node's and a server's version, such as `v1.37.1`.
 pub fn check_node(node: &str, server: &str) -> Skew {
-    let (Some(own), Some(theirs)) = (parse_release(node), parse_release(server)) else {
+    let versions = format!("this node has version {node} and its server has {server}");
+    if let Err(error) = release::check_adjacent(node, server) {
+        return Skew::Refused(format!("{versions}: {error}"));
+    }
+
+    let (Some(own), Some(theirs)) = (Release::parse(node), Release::parse(server)) else {
         return Skew::Warned(format!("cannot compare node version {node} with server version {server}"));
     };
-
-    let versions = format!("this node has version {node} and its server has {server}");
     let is_same_major = own.major == theirs.major;
     let distance = own.minor.abs_diff(theirs.minor);
 
     if own == theirs {
-        Skew::None
+        if is_later_release(node, server) {
+            Skew::Warned(format!(
+                "{versions}: upgrade the server, which should never be older than its nodes"
+            ))
+        } else if is_later_release(server, node) {
+            Skew::Warned(format!("{versions}: upgrade the node"))
+        } else {
+            Skew::None
+        }
     } else if is_same_major && own.minor > theirs.minor {
         if distance <= MAX_MINORS_AHEAD {
             return Skew::Warned(format!(
@@ -51,16 +64,16 @@ pub fn check_node(node: &str, server: &str) -> Skew {
     }
 }
 
-/// Allows an upgrade to the same or a newer version that skips no minor version. Servers of one cluster may differ by
-/// as much.
+/// Allows an upgrade to the same or a newer version that skips no release.
 pub fn check_upgrade(from: &str, to: &str) -> Result<()> {
-    let (Some(old), Some(new)) = (parse_release(from), parse_release(to)) else {
+    let (Some(old), Some(new)) = (Release::parse(from), Release::parse(to)) else {
         bail!("cannot compare versions {from} and {to}");
     };
 
-    if version_numbers(to) < version_numbers(from) {
+    if is_downgrade(from, to) {
         bail!("{to} is older than {from}, which is installed; downgrades are not supported");
     }
+    release::check_adjacent(from, to).with_context(|| format!("from {from} to {to}"))?;
     if old.major != new.major || new.minor - old.minor > 1 {
         bail!(
             "from {from} to {to}: one minor version at a time; upgrade to v{}.{} first",
@@ -71,12 +84,21 @@ pub fn check_upgrade(from: &str, to: &str) -> Result<()> {
     Ok(())
 }
 
+/// Allows two servers in one cluster if one could be upgraded to the other's version.
+pub fn check_servers(one: &str, other: &str) -> Result<()> {
+    release::check_adjacent(one, other)?;
+    if check_upgrade(one, other).is_err() && check_upgrade(other, one).is_err() {
+        bail!("servers may be only one minor version apart");
+    }
+    Ok(())
+}
+
 /// Allows a node's upgrade if the skew is supported and the node does not become newer than its server.
 pub fn check_node_upgrade(to: &str, server: &str) -> Result<()> {
     if let Skew::Refused(message) = check_node(to, server) {
         bail!(message);
     }
-    if parse_release(to) > parse_release(server) {
+    if Release::parse(to) > Release::parse(server) || is_later_release(to, server) {
         bail!("{to} is newer than the server's {server}: upgrade the server first");
     }
     Ok(())
@@ -85,13 +107,11 @@ pub fn check_node_upgrade(to: &str, server: &str) -> Result<()> {
 /// Allows `own` to use a cluster's objects that `writer` last stored. Older objects always open. Of newer ones, only those of the
 /// next release do: later ones may rely on fields and kinds that `own` would drop or never act on.
 pub fn check_stored_data(own: &str, writer: &str) -> Result<()> {
-    let is_too_new = |own: Option<Release>, writer: Option<Release>| {
-        own.zip(writer).is_some_and(|(own, writer)| writer > Release { minor: own.minor + 1, ..own })
+    let is_too_new = |parse: fn(&str) -> Option<Release>| {
+        parse(own).zip(parse(writer)).is_some_and(|(own, writer)| writer > own.next())
     };
 
-    if is_too_new(parse_release(own), parse_release(writer))
-        || is_too_new(parse_skiff_release(own), parse_skiff_release(writer))
-    {
+    if is_too_new(Release::parse) || is_too_new(Release::of_skiff) {
         bail!(
             "its objects were last stored by {writer}, and this is {own}. Use that version, or go back one release at a \
              time"
@@ -100,27 +120,26 @@ pub fn check_stored_data(own: &str, writer: &str) -> Result<()> {
     Ok(())
 }
 
-/// All numbers of a version, for ordering.
-fn version_numbers(version: &str) -> Vec<u64> {
-    version.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok()).collect()
+/// Whether both are Skiff's, and `one` is of a later release.
+fn is_later_release(one: &str, other: &str) -> bool {
+    Release::of_skiff(one).zip(Release::of_skiff(other)).is_some_and(|(one, other)| one > other)
 }
 
-/// The part of a version that the skew policy is about.
-#[derive(PartialEq, PartialOrd)]
-struct Release {
-    major: u32,
-    minor: u32,
+/// Whether the version of Kubernetes or that of Skiff goes down.
+fn is_downgrade(from: &str, to: &str) -> bool {
+    let (old_kubernetes, old_skiff) = release::split(from);
+    let (new_kubernetes, new_skiff) = release::split(to);
+
+    precedence(new_kubernetes) < precedence(old_kubernetes)
+        || new_skiff.zip(old_skiff).is_some_and(|(new, old)| precedence(new) < precedence(old))
 }
 
-fn parse_release(version: &str) -> Option<Release> {
-    let (major, rest) = version.strip_prefix('v').unwrap_or(version).split_once('.')?;
-    let end = rest.find(|letter: char| !letter.is_ascii_digit()).unwrap_or(rest.len());
-    Some(Release { major: major.parse().ok()?, minor: rest[..end].parse().ok()? })
-}
-
-/// Skiff's own part of a version such as `v1.37.1+skiff-0.4.0`.
-fn parse_skiff_release(version: &str) -> Option<Release> {
-    parse_release(version.split_once("+skiff-")?.1)
+/// Orders versions. As in semver, `0.6.0-dev` comes before `0.6.0`.
+fn precedence(version: &str) -> (Vec<u64>, bool) {
+    let (numbers, is_final) =
+        version.split_once('-').map_or((version, true), |(numbers, _)| (numbers, false));
+    let numbers = numbers.split(|letter: char| !letter.is_ascii_digit()).filter_map(|part| part.parse().ok());
+    (numbers.collect(), is_final)
 }
 
 #[cfg(test)]
@@ -132,7 +151,11 @@ mod tests {
         let cases = [
             ("v1.37.1+skiff-0.1.0", ""),
             ("v1.37.1+skiff-0.2.0", ""),
-            ("v1.37.10+skiff-0.0.1", ""),
+            ("v1.37.10+skiff-0.1.0", ""),
+            ("v1.37.1+skiff-0.2.0-dev", ""),
+            ("v1.37.1+skiff-0.3.0", "Skiff 0.1 is too old for 0.3; upgrade to 0.2 first"),
+            ("v1.37.1+skiff-0.1.0-dev", "is older"),
+            ("v1.37.10+skiff-0.0.1", "is older"),
             ("v1.38.0", ""),
             ("v1.37.0+skiff-0.1.0", "is older than v1.37.1+skiff-0.1.0"),
             ("v1.37.1+skiff-0.0.9", "is older"),
@@ -144,7 +167,7 @@ mod tests {
         for (to, wanted) in cases {
             let message = check_upgrade("v1.37.1+skiff-0.1.0", to)
                 .err()
-                .map(|error| error.to_string())
+                .map(|error| format!("{error:#}"))
                 .unwrap_or_default();
             assert!(message.contains(wanted) && message.is_empty() == wanted.is_empty(), "{to}: {message}");
         }
@@ -153,6 +176,26 @@ mod tests {
         assert_eq!((node("v1.37.9"), node("v1.34.0")), (String::new(), String::new()));
         assert!(node("v1.38.0").contains("upgrade the server first"));
         assert!(node("v1.33.0").contains("at most 3 minor versions behind"));
+    }
+
+    #[test]
+    fn nodes_and_servers_are_at_most_one_release_of_skiff_apart() {
+        let [oldest, previous, own] =
+            ["0.4.0", "0.5.0", "0.6.0-dev"].map(|own| format!("v1.37.1+skiff-{own}"));
+        let is_the_way = |message: &str| message.ends_with("upgrade to 0.5 first");
+
+        for (one, other) in [(&oldest, &own), (&own, &oldest)] {
+            assert!(matches!(check_node(one, other), Skew::Refused(message) if is_the_way(&message)));
+            assert!(is_the_way(&check_servers(one, other).expect_err("too far apart").to_string()));
+        }
+        for (one, other) in [(&previous, &own), (&own, &previous)] {
+            assert!(matches!(check_node(one, other), Skew::Warned(_)));
+            check_servers(one, other).expect("adjacent");
+        }
+
+        check_node_upgrade(&previous, &own).expect("the server is ahead");
+        let refusal = check_node_upgrade(&own, &previous).expect_err("the node would be ahead");
+        assert!(refusal.to_string().ends_with("upgrade the server first"), "{refusal}");
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The user as whom a member's etcd runs. It listens on the network, and needs nothing but its data and one certificate.
 //!
-//! A member stays with the owner of its data, so those of earlier releases keep running as root. Root can use either's data, so a
+//! Stored data: a member stays with the owner of its data, so one that root created keeps running as root. Root can use either's data, so a
 //! server can go back to such a release.
 
 use std::os::unix::fs::MetadataExt as _;
@@ -117,7 +117,7 @@ impl Unprivileged {
 
     /// Gives a stopped member its files, and returns the path by which it reads its configuration.
     pub fn hand_over(&self, files: &MemberFiles) -> Result<PathBuf> {
-        // An earlier release, or someone's repair, may have added files of root's.
+        // Someone's repair may have added files of root's.
         let data = files.member_path("data");
         give_tree(&data, USER_ID)
             .with_context(|| format!("cannot change the owner of {}", data.display()))?;

@@ -1,6 +1,5 @@
 //! The flags with which a server creates or joins a cluster of several servers.
 
-use std::ffi::{OsStr, OsString};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
@@ -49,48 +48,21 @@ impl HaFlags {
     pub fn runs_etcd(&self, data_dir: &Path) -> bool {
         let has_store =
             has_embedded_store(data_dir).unwrap_or(false) || data_dir.join(STORE_KIND_MARKER).is_present();
-        self.cluster_init || (self.server.is_some() && !has_store) || MemberFiles::new(data_dir).has_data()
+        self.cluster_init
+            || (self.server_url().is_some() && !has_store)
+            || MemberFiles::new(data_dir).has_data()
     }
 
-    /// Drops what the environment holds for agents, which earlier versions ignored: a URL if this server has a store
-    /// already, and a token that is not a server's unless it joins.
-    pub(crate) fn without_agent_variables(
-        &self,
-        has_store: bool,
-        variable: impl Fn(&str) -> Option<OsString>,
-    ) -> HaFlags {
-        let mut flags = self.clone();
-        let comes_from_variable =
-            |name: &str, value: Option<&OsStr>| value.is_some() && variable(name).as_deref() == value;
-
-        if comes_from_variable("SKIFF_URL", self.server.as_ref().map(OsStr::new))
-            && (has_store || self.server.as_deref() == Some(""))
-        {
-            tracing::warn!("ignoring SKIFF_URL: it is empty, or this server has a cluster already");
-            flags.server = None;
-        }
-
-        let is_inherited = comes_from_variable("SKIFF_TOKEN", self.token.as_ref().map(OsStr::new))
-            || comes_from_variable("SKIFF_TOKEN_FILE", self.token_file.as_ref().map(|path| path.as_os_str()));
-        if is_inherited
-            && flags.server.is_none()
-            && let Err(error) = self.server_token()
-        {
-            tracing::warn!(why = format!("{error:#}"), "ignoring SKIFF_TOKEN and SKIFF_TOKEN_FILE");
-            flags.token = None;
-            flags.token_file = None;
-        }
-        flags
+    /// The server to join. As in k3s, an empty variable is not set.
+    pub(crate) fn server_url(&self) -> Option<&str> {
+        self.server.as_deref().filter(|url| !url.is_empty())
     }
 
     /// Validates what needs no file and no server.
     pub fn check(&self) -> Result<()> {
-        let flags = HaFlags { token_file: None, ..self.clone() };
-        let flags = flags.without_agent_variables(true, |name| std::env::var_os(name));
-
-        refuse_url_credentials(&flags.server).context("--server")?;
-        flags.tuning()?;
-        flags.server_token().map(drop)
+        refuse_url_credentials(self.server_url()).context("--server")?;
+        self.tuning()?;
+        HaFlags { token_file: None, ..self.clone() }.server_token().map(drop)
     }
 
     pub(crate) fn tuning(&self) -> Result<Tuning> {
@@ -99,8 +71,8 @@ impl HaFlags {
 
     /// The token of `--token` or `--token-file`.
     pub(crate) fn server_token(&self) -> Result<Option<ServerToken>> {
-        let (flag, text) = match (&self.token, &self.token_file) {
-            (Some(token), _) => ("--token", token.clone()),
+        let (flag, text) = match (self.token.as_deref().filter(|token| !token.is_empty()), &self.token_file) {
+            (Some(token), _) => ("--token", token.to_owned()),
             (None, Some(path)) => {
                 let mut text = String::new();
                 offload::fs::File::open(path)
@@ -126,25 +98,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_existing_server_ignores_the_variables_of_agents() {
-        let kept = |token: &str, has_store, is_inherited: bool| {
-            let url = "https://192.0.2.1:6443".to_owned();
-            let token = token.to_owned();
-            let flags =
-                HaFlags { server: Some(url.clone()), token: Some(token.clone()), ..HaFlags::default() };
-            let variable =
-                |name: &str| is_inherited.then(|| if name == "SKIFF_URL" { &url } else { &token }.into());
-            let flags = flags.without_agent_variables(has_store, variable);
-            (flags.server.is_some(), flags.token.is_some())
+    fn the_variables_of_an_agent_are_refused_unless_they_are_empty() {
+        let flags = |server: &str, token: &str| HaFlags {
+            server: Some(server.to_owned()),
+            token: Some(token.to_owned()),
+            ..HaFlags::default()
         };
-        let bootstrap = "abcdef.0123456789abcdef";
-        assert_eq!(kept(bootstrap, true, true), (false, false));
-        assert_eq!(kept("secret", true, true), (false, true));
-        assert_eq!(
-            kept(bootstrap, false, true),
-            (true, true),
-            "a new server must not create a cluster instead"
-        );
-        assert_eq!(kept(bootstrap, true, false), (true, true), "flags are never ignored");
+
+        let empty = flags("", "");
+        assert_eq!(empty.server_url(), None);
+        assert!(empty.server_token().expect("valid").is_none());
+
+        let refusal = flags("", "abcdef.0123456789abcdef").check().expect_err("an agent's token");
+        assert!(refusal.to_string().contains("only joins agents"), "{refusal}");
     }
 }

@@ -39,10 +39,8 @@ pub async fn describe_cluster(session: &Session, files: &MemberFiles) -> Result<
 
     let own = api_machinery::VERSION;
     let version = &description.version;
-    ensure!(
-        join::skew::check_upgrade(own, version).is_ok() || join::skew::check_upgrade(version, own).is_ok(),
-        "this server has version {own} and {server} has {version}; servers may differ by one minor version"
-    );
+    join::skew::check_servers(own, version)
+        .with_context(|| format!("this server has version {own} and {server} has {version}"))?;
 
     let path = files.data_dir.join(CA);
     if let Some(own_ca) = files::read_if_exists(&path)?
@@ -76,7 +74,9 @@ pub async fn join_as_learner(
 ) -> Result<MemberRecord> {
     process::stop(files).await?;
     let listeners = process::bind_ports(local.address).await?;
-    let candidate = json!(Candidate { name: local.name.clone(), address: local.address, etcd: Some(etcd) });
+    let version = Some(api_machinery::VERSION.to_owned());
+    let candidate =
+        json!(Candidate { name: local.name.clone(), address: local.address, version, etcd: Some(etcd) });
     let response = tokio::select! {
         response = session.call(ADD_SERVER, &candidate) => response?,
         // The server connects to both ports at every attempt.
@@ -127,8 +127,8 @@ pub enum Promotion {
     Voting,
     /// The cluster has removed the learner.
     Dropped,
-    /// The members, of which the oldest has this version, cannot work with the learner's etcd. It was not started.
-    Unfit(Minor),
+    /// The members cannot work with the learner's etcd. It was not started.
+    Unfit,
 }
 
 /// A learner of this server, which may have been promoted or removed since it was recorded.
@@ -145,7 +145,7 @@ impl Learner<'_> {
         if let Some(cluster) = self.oldest_voter_version().await?
             && !Requirement::Cluster(cluster).allows(program.version.minor)
         {
-            return Ok(Promotion::Unfit(cluster));
+            return Ok(Promotion::Unfit);
         }
 
         let local = EtcdAdmin::new(&client_url(self.record.address), &self.tls)?;
@@ -186,7 +186,7 @@ impl Learner<'_> {
         }
     }
 
-    /// Asks the members themselves, which is possible only with the cluster's keys. An earlier release does not tell before.
+    /// Asks the members themselves: a join that is resumed has no description of the cluster, and may have chosen any etcd.
     async fn oldest_voter_version(&self) -> Result<Option<Minor>> {
         let mut versions = Vec::new();
         for url in &self.record.voters {

@@ -34,7 +34,6 @@ mod tuning;
 mod upgrade;
 mod version;
 
-pub use account::USER_ID;
 pub use flags::HaFlags;
 pub use program::check_installed_etcd;
 pub use protocol::LocalServer;

@@ -39,7 +39,7 @@ pub struct LocalServer {
 #[derive(Serialize, Deserialize)]
 pub struct ClusterDescription {
     pub version: String,
-    /// etcd's cluster version. Servers up to 0.4.0 do not send it.
+    /// etcd's cluster version, once the member has stored it.
     pub etcd: Option<Minor>,
     pub settings: Settings,
 }
@@ -49,7 +49,9 @@ pub struct ClusterDescription {
 pub struct Candidate {
     pub name: String,
     pub address: IpAddr,
-    /// The version of its etcd. Servers up to 0.4.0 do not send it.
+    /// Its version of Skiff. For 0.5: it sends none.
+    pub version: Option<String>,
+    /// The version of its etcd. A server that sends none is too old to join.
     pub etcd: Option<Minor>,
 }
 

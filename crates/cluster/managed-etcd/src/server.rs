@@ -64,7 +64,7 @@ enum JoinOutcome {
 fn read_start_inputs(flags: &HaFlags, has_external_etcd: bool, files: &MemberFiles) -> Result<StartInputs> {
     Ok(StartInputs {
         cluster_init: flags.cluster_init,
-        has_server_url: flags.server.is_some(),
+        has_server_url: flags.server_url().is_some(),
         has_external_etcd,
         phase: files.read_record()?.map(|record| record.phase),
         marker: checks::recorded_store(&files.data_dir)?,
@@ -79,17 +79,13 @@ impl HighAvailability {
         Self::decide(flags, datastore, data_dir).map(drop)
     }
 
-    /// Also returns the flags that apply.
-    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<(StartMode, HaFlags)> {
+    fn decide(flags: &HaFlags, datastore: &DatastoreFlags, data_dir: &Path) -> Result<StartMode> {
         let files = MemberFiles::new(data_dir);
         let found = read_start_inputs(flags, !datastore.datastore_endpoint.is_empty(), &files)?;
-        let is_single = found.has_embedded_store && found.marker != Some(StoreKind::Etcd);
-        let flags = flags
-            .without_agent_variables(is_single || found.has_external_etcd, |name| std::env::var_os(name));
-        refuse_url_credentials(&flags.server).context("--server")?;
+        refuse_url_credentials(flags.server_url()).context("--server")?;
         let token = flags.server_token()?;
 
-        let start = plan::decide_start(StartInputs { has_server_url: flags.server.is_some(), ..found });
+        let start = plan::decide_start(found);
         let start = start.map_err(|why| anyhow!("cannot start on {}: {why}", data_dir.display()))?;
 
         let is_managed = start != StartMode::Unmanaged;
@@ -104,7 +100,7 @@ impl HighAvailability {
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
         );
-        Ok((start, flags))
+        Ok(start)
     }
 
     /// Decides how to start, and contacts the server to join. Writes nothing. `None` if shutdown comes first.
@@ -114,7 +110,7 @@ impl HighAvailability {
         data_dir: &Path,
         base: BaseContext,
     ) -> Result<Option<HighAvailability>> {
-        let (start, flags) = Self::decide(flags, datastore, data_dir)?;
+        let start = Self::decide(flags, datastore, data_dir)?;
         let files = MemberFiles::new(data_dir);
         let token = flags.server_token()?;
 
@@ -133,7 +129,7 @@ impl HighAvailability {
             cluster_etcd: None,
             image: flags.etcd_image.clone(),
             learned: files.read_record()?.map(|record| record.learned).unwrap_or_default(),
-            url: flags.server.clone(),
+            url: flags.server_url().map(str::to_owned),
             session: None,
             service: None,
             member: None,
@@ -364,7 +360,7 @@ impl HighAvailability {
 
         // A resumed join has no session yet, and needs one only now that its learner was dropped.
         let contacted = if self.session.is_none() { self.contact_server().await? } else { None };
-        let (session, settings, mut cluster_etcd) = match (&self.session, &contacted) {
+        let (session, settings, cluster_etcd) = match (&self.session, &contacted) {
             (Some(session), _) => (session, &self.learned, self.cluster_etcd),
             (None, Some((session, cluster))) => (session, &cluster.settings, cluster.etcd),
             (None, None) => return Ok(JoinOutcome::ShuttingDown),
@@ -372,25 +368,19 @@ impl HighAvailability {
 
         settings::check(&local.settings, settings)?;
 
-        // If the server does not say which etcd the cluster has, the first attempt finds out.
-        for _ in 0..2 {
-            let requirement = cluster_etcd.map_or(Requirement::Any, Requirement::Cluster);
-            let program = self.programs.for_new_member(requirement).await?;
-            let etcd = program.version.minor;
-            let record = joining::join_as_learner(session, &self.files, local, settings, etcd).await?;
+        let requirement = cluster_etcd.map_or(Requirement::Any, Requirement::Cluster);
+        let program = self.programs.for_new_member(requirement).await?;
+        let etcd = program.version.minor;
+        let record = joining::join_as_learner(session, &self.files, local, settings, etcd).await?;
 
-            match self.promote(local, &record, &program).await? {
-                Promotion::Voting => {
-                    tracing::info!(server = session.server, "joined as a server");
-                    return Ok(JoinOutcome::Joined);
-                }
-                Promotion::Dropped => {
-                    bail!("the cluster dropped this server before it had joined; try again")
-                }
-                Promotion::Unfit(cluster) => cluster_etcd = Some(cluster),
+        match self.promote(local, &record, &program).await? {
+            Promotion::Voting => {
+                tracing::info!(server = session.server, "joined as a server");
+                Ok(JoinOutcome::Joined)
             }
+            Promotion::Dropped => bail!("the cluster dropped this server before it had joined; try again"),
+            Promotion::Unfit => bail!("the version of the cluster's etcd is changing; try again"),
         }
-        bail!("the version of the cluster's etcd is changing; try again")
     }
 
     /// Promotes the learner, or withdraws it.

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use api_client::Api;
+use api_machinery::VERSION;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::untrusted_json;
@@ -30,7 +31,7 @@ use crate::protocol::{
     ADD_SERVER, Admission, CLIENT_PORT, Candidate, ClusterDescription, DESCRIBE, LocalServer, PEER_PORT,
     SHARED_FILES, peer_url,
 };
-use crate::version::{Minor, Requirement, V3_4, V3_6};
+use crate::version::{Minor, Requirement};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -86,7 +87,7 @@ impl JoinHandler for JoinService {
                 }
                 DESCRIBE => {
                     self.membership()?;
-                    let version = api_machinery::VERSION.to_owned();
+                    let version = VERSION.to_owned();
                     let settings = self.local.settings.clone();
                     json!(ClusterDescription { version, etcd: self.etcd_version(), settings })
                 }
@@ -135,7 +136,7 @@ impl JoinService {
     async fn add_server(&self, client: kube::Client, candidate: Candidate) -> Result<Admission, ApiError> {
         let membership = self.membership()?;
         check_candidate(&candidate, &self.local).map_err(|error| conflict(error.to_string()))?;
-        check_etcd_version(&candidate, self.etcd_version())?;
+        check_versions(&candidate, self.etcd_version()).map_err(|error| conflict(error.to_string()))?;
         check_node_name(client, &candidate).await?;
         for port in [PEER_PORT, CLIENT_PORT] {
             check_reachable(SocketAddr::new(candidate.address, port)).await?;
@@ -195,21 +196,21 @@ fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<()> {
     Ok(())
 }
 
-fn check_etcd_version(candidate: &Candidate, cluster: Option<Minor>) -> Result<(), ApiError> {
-    match (candidate.etcd, cluster) {
-        (Some(own), Some(cluster)) if !Requirement::Cluster(cluster).allows(own) => {
-            Err(conflict(format!("this server has etcd {own}, but {}", Requirement::Cluster(cluster))))
-        }
-        // Such joins have to keep working. If the worst happens, the members' servers take 3.5 by themselves.
-        (None, Some(V3_4)) => {
-            tracing::warn!(
-                name = candidate.name,
-                "a joining server of Skiff 0.4.0 or earlier does not say which etcd it has; {V3_6} would crash this cluster's {V3_4}"
-            );
-            Ok(())
-        }
-        _ => Ok(()),
+/// The candidate checks the versions too, but an older release knows less of what fits.
+fn check_versions(candidate: &Candidate, cluster: Option<Minor>) -> Result<()> {
+    let Some(etcd) = candidate.etcd else {
+        bail!("this server is too old for {VERSION}; upgrade to 0.5 first");
+    };
+    if let Some(version) = &candidate.version {
+        join::skew::check_servers(version, VERSION)?;
     }
+
+    if let Some(requirement) = cluster.map(Requirement::Cluster)
+        && !requirement.allows(etcd)
+    {
+        bail!("this server has etcd {etcd}, but {requirement}");
+    }
+    Ok(())
 }
 
 /// A server issues its own node certificate, so it could take over another machine's Node.
@@ -258,6 +259,7 @@ mod tests {
     use join::server_token::ServerToken;
 
     use super::*;
+    use crate::version::V3_4;
 
     fn local() -> LocalServer {
         let address = [192, 0, 2, 1].into();
@@ -288,19 +290,22 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_needs_an_etcd_that_fits_unless_it_is_too_old_to_say() {
-        let check = |etcd: Value| {
-            let mut candidate = json!({"name": "two", "address": "192.0.2.2"});
-            if !etcd.is_null() {
-                candidate["etcd"] = etcd;
-            }
-            check_etcd_version(&serde_json::from_value(candidate).expect("a candidate"), Some(V3_4))
+    fn a_candidate_needs_a_release_and_an_etcd_that_fit() {
+        let check = |version: Option<&str>, etcd: Option<&str>| {
+            let candidate = json!({"name": "two", "address": "192.0.2.2", "version": version, "etcd": etcd});
+            check_versions(&serde_json::from_value(candidate).expect("a candidate"), Some(V3_4))
         };
 
-        check(json!("3.5")).expect("the next version");
-        check(Value::Null).expect("an earlier release");
-        let refusal = check(json!("3.6")).expect_err("two versions ahead").to_string();
-        assert!(refusal.contains("has etcd 3.6, but the cluster has etcd 3.4"), "{refusal}");
+        check(Some(VERSION), Some("3.5")).expect("the next version of etcd");
+        check(None, Some("3.4")).expect("the previous release");
+        for (version, etcd, expected) in [
+            (Some(VERSION), Some("3.6"), "has etcd 3.6, but the cluster has etcd 3.4"),
+            (None, None, "upgrade to 0.5 first"),
+            (Some("v1.37.1+skiff-0.99.0"), Some("3.4"), "upgrade to 0.98 first"),
+        ] {
+            let refusal = check(version, etcd).expect_err(expected).to_string();
+            assert!(refusal.contains(expected), "{refusal}");
+        }
     }
 
     #[test]
@@ -309,6 +314,7 @@ mod tests {
             let candidate = Candidate {
                 name: name.to_owned(),
                 address: address.parse().expect("an address"),
+                version: None,
                 etcd: None,
             };
             check_candidate(&candidate, &local()).is_ok()

@@ -26,8 +26,6 @@ pub struct Image {
 const IMAGE_3_5: Image = Image { version: V3_5.with_patch(33), name: "registry.k8s.io/etcd:v3.5.33" };
 /// For new clusters.
 const DEFAULT_IMAGE: Image = Image { version: V3_6.with_patch(14), name: "registry.k8s.io/etcd:v3.6.14" };
-/// The default of 0.4.0, which may be the only one in an archive or a mirror.
-const FORMER_IMAGE: Image = Image { version: V3_6.with_patch(8), name: "registry.k8s.io/etcd:3.6.8-0" };
 
 /// A version without its patch level. In JSON it is text, such as `"3.5"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -119,12 +117,9 @@ impl Requirement {
     /// The images that fit, the best first. The cluster's own version keeps the choice of upgrading with its administrator.
     pub fn images(self) -> Vec<Image> {
         if self == Requirement::Any {
-            return vec![DEFAULT_IMAGE, FORMER_IMAGE];
+            return vec![DEFAULT_IMAGE];
         }
-        [IMAGE_3_5, DEFAULT_IMAGE, FORMER_IMAGE]
-            .into_iter()
-            .filter(|image| self.allows(image.version.minor))
-            .collect()
+        [IMAGE_3_5, DEFAULT_IMAGE].into_iter().filter(|image| self.allows(image.version.minor)).collect()
     }
 }
 
@@ -176,12 +171,12 @@ mod tests {
 
     #[test]
     fn only_an_image_that_fits_is_fetched() {
-        assert_eq!(Requirement::Any.images(), [DEFAULT_IMAGE, FORMER_IMAGE]);
+        assert_eq!(Requirement::Any.images(), [DEFAULT_IMAGE]);
         assert_eq!(Requirement::Cluster(V3_4).images(), [IMAGE_3_5]);
-        assert_eq!(Requirement::Cluster(V3_5).images(), [IMAGE_3_5, DEFAULT_IMAGE, FORMER_IMAGE]);
+        assert_eq!(Requirement::Cluster(V3_5).images(), [IMAGE_3_5, DEFAULT_IMAGE]);
         assert_eq!(Requirement::Cluster(V3_6.next()).images(), []);
 
-        for image in [IMAGE_3_5, DEFAULT_IMAGE, FORMER_IMAGE] {
+        for image in [IMAGE_3_5, DEFAULT_IMAGE] {
             assert!(image.name.contains(&image.version.to_string()), "{image:?}");
         }
     }

@@ -77,8 +77,6 @@ async fn call_agent(routes: &Routes, node: &str, operation: &str, body: Bytes) -
     match response.status() {
         StatusCode::OK => untrusted_json::from_str(&text)
             .map_err(|error| ApiError::bad_request(format!("invalid response from the node: {error}"))),
-        // Versions up to 0.2.0 serve only CONNECT.
-        StatusCode::METHOD_NOT_ALLOWED => Err(ApiError::no_such_path()),
         StatusCode::SERVICE_UNAVAILABLE => Err(ApiError::service_unavailable(text)),
         _ => Err(ApiError::bad_request(text)),
     }

@@ -289,9 +289,6 @@ async fn join_server(
         // The cluster's primary IP family has just been learned, and the certificates name the other address.
         return Err(settings::cluster::restart_process());
     }
-    if flags.join.token.is_some() {
-        installer::secrets::migrate_own_unit().await;
-    }
 
     let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
     let mode = flags.join.egress_selector_mode;

@@ -39,7 +39,7 @@ pub fn prepare(command: &Command) -> Result<Option<Service>> {
     }
 
     if role.is_some() || is_kubelet {
-        installer::oom::protect(directory);
+        installer::oom::protect();
     }
     if is_kubelet {
         return Ok(Some(Service::Kubelet));
@@ -47,9 +47,17 @@ pub fn prepare(command: &Command) -> Result<Option<Service>> {
     Ok(role.map(|role| Service::Installed { role, data_dir: directory.clone() }))
 }
 
+/// Runs before [`accompany`], which writes the units.
+pub async fn check_start(service: Option<&Service>) -> Result<()> {
+    match service {
+        Some(Service::Installed { role, .. }) => installer::versions::check_trial(role).await,
+        _ => Ok(()),
+    }
+}
+
 /// Runs beside the command from its very start, so that no wait for the network or a quorum trips the watchdog.
 pub async fn accompany(service: Option<Service>) -> Infallible {
-    let Some(service) = service else { return std::future::pending().await };
+    let Some(service) = service else { std::future::pending::<Infallible>().await };
 
     // In a task of its own, so that it goes on while the start waits for a slow disk.
     let mut heartbeat = JoinSet::new();

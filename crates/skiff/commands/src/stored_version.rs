@@ -11,7 +11,7 @@ const KEY: &str = "/skiff/cluster/version";
 /// The value is this number, a space and the version.
 const FORMAT: u32 = 1;
 
-/// Refuses a store that this version must not use. Releases up to 0.4.0 leave no record.
+/// Refuses a store that this version must not use. Stored data: an older store has no record.
 pub async fn check(store: &dyn Store) -> Result<()> {
     let Some(writer) = read(store).await? else { return Ok(()) };
     join::skew::check_stored_data(VERSION, &escape(&writer)).context("cannot use this store")

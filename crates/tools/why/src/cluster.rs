@@ -1,10 +1,11 @@
 //! Problems of the cluster itself, which belong to no workload: failed health checks, lasting problems that its machines
-//! report as events, and clocks that are wrong.
+//! report as events, clocks that are wrong, and nodes of a release that the server does not support.
 
 use std::collections::BTreeMap;
 
 use api_client::problem::{self, Problem};
 use api_machinery::clock::Clock;
+use api_machinery::release;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
@@ -87,6 +88,16 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
         for (node, cause) in causes {
             by_node.entry(node.to_owned()).or_default().push(cause);
         }
+    }
+
+    match tokio::try_join!(requests::read(client, "/version"), requests::read(client, "/api/v1/nodes")) {
+        Ok((version, nodes)) => {
+            let server = api_client::version::real_version(&version);
+            for (node, cause) in unsupported_releases(nodes["items"].array_or_empty(), server) {
+                by_node.entry(node.to_owned()).or_default().push(cause);
+            }
+        }
+        Err(error) => note_failure("the versions of nodes", error),
     }
 
     found.extend(by_node.into_iter().filter_map(|(node, causes)| explanation("Node", &node, causes)));
@@ -207,11 +218,37 @@ fn wrong_clock(lease: &Value) -> Option<(&str, Cause)> {
     Some((lease["metadata"]["name"].as_str()?, cause))
 }
 
+/// The nodes whose release of Skiff may not run beside the server's, as after a binary was replaced by hand.
+fn unsupported_releases<'a>(nodes: &'a [Value], server: &str) -> Vec<(&'a str, Cause)> {
+    let mut found = Vec::new();
+    for node in nodes {
+        if let Err(error) = release::check_adjacent(node.str_at("/status/nodeInfo/kubeletVersion"), server) {
+            let cause = Cause::new(text!(
+                "its release does not work with the server's: {}",
+                Quoted::new(&error.to_string())
+            ))
+            .fix("Run `skiff upgrade` on the older machine, one release at a time.");
+            found.push((node.str_at("/metadata/name"), cause));
+        }
+    }
+    found
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_node_two_releases_from_its_server_is_a_problem() {
+        let node = |name: &str| json!({"metadata": {"name": name}, "status": {"nodeInfo": {"kubeletVersion": name}}});
+        let nodes = ["v1.37.1+skiff-0.4.0", "v1.37.1+skiff-0.5.0", "v1.34.3"].map(node);
+
+        let found = unsupported_releases(&nodes, "v1.37.1+skiff-0.6.0");
+        let [("v1.37.1+skiff-0.4.0", cause)] = &found[..] else { panic!("expected only the oldest node") };
+        assert!(cause.what.verbatim().ends_with("upgrade to 0.5 first"));
+    }
 
     #[test]
     fn failed_checks_and_warnings_get_a_remedy() {

@@ -19,7 +19,7 @@ use super::protocol::{MAX_BINARY_BYTES, Operation, Status};
 use crate::binary::{check_digest, read_digest};
 use crate::service::{has_unit, is_installed_binary, is_systemd_running, runs_packaged_binary};
 use crate::trial::{Trial, remove_if_exists};
-use crate::upgrade::version_of;
+use crate::versions::version_of;
 
 /// What must stay free beside the new binary. The store and the units may be on the same disk.
 const SPARE_BYTES: u64 = 32 << 20;

@@ -4,11 +4,11 @@
 //! `server` takes the snapshot and relays requests to the other servers, while the API server reaches agents through their
 //! tunnels. `machine` serves the operations of `protocol`. No progress is stored: a machine is done if it runs the binary.
 
-mod client;
+pub(crate) mod client;
 pub mod command;
 mod lock;
 pub mod machine;
-mod plan;
+pub(crate) mod plan;
 mod protocol;
 pub mod server;
-mod survey;
+pub(crate) mod survey;

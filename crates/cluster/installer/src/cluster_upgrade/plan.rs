@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, bail};
 use api_machinery::terminal::escape;
 use join::skew::{self, Skew};
 
@@ -101,7 +101,7 @@ pub fn apply_version_skew(machines: &mut [Machine], to: &str) -> Result<()> {
     let server_limit = describe_limiting_server(machines, to);
     for agent in machines.iter_mut().filter(|machine| !machine.is_server && machine.is_pending()) {
         if let Err(error) = skew::check_upgrade(&agent.version, to) {
-            agent.decision = Decision::Skip(error.to_string());
+            agent.decision = Decision::Skip(format!("{error:#}"));
         } else if let Some(reason) = &server_limit {
             agent.decision = Decision::Skip(reason.clone());
         }
@@ -123,20 +123,23 @@ fn describe_limiting_server(machines: &[Machine], to: &str) -> Option<String> {
 }
 
 fn check_skew_with_new_server(machine: &Machine, to: &str) -> Result<()> {
-    let version = &machine.version;
     if machine.is_server && machine.is_pending() {
-        skew::check_upgrade(version, to)?;
-    } else if machine.is_server {
-        ensure!(
-            skew::check_upgrade(version, to).is_ok() || skew::check_upgrade(to, version).is_ok(),
-            "it would stay at {version}, and servers may be only one minor version apart. If the machine is gone, run: \
-             kubectl delete node {}",
-            machine.name
-        );
-    } else if let Skew::Refused(message) = skew::check_node(version, to) {
-        bail!("{message}. If the machine is gone, run: kubectl delete node {}", machine.name);
+        return skew::check_upgrade(&machine.version, to);
     }
-    Ok(())
+    check_beside_server(machine, to)
+}
+
+/// Allows a machine to keep its version beside a server of version `server`.
+pub fn check_beside_server(machine: &Machine, server: &str) -> Result<()> {
+    let version = &machine.version;
+    let message = if machine.is_server {
+        let Err(error) = skew::check_servers(version, server) else { return Ok(()) };
+        format!("it would stay at {version}: {error}")
+    } else {
+        let Skew::Refused(message) = skew::check_node(version, server) else { return Ok(()) };
+        message
+    };
+    bail!("{message}. If the machine is gone, run: kubectl delete node {}", escape(&machine.name))
 }
 
 #[cfg(test)]

@@ -11,8 +11,6 @@ use crate::binary::parse_digest;
 pub const MAX_BINARY_BYTES: u64 = 512 << 20;
 /// The longest `--timeout`, in seconds.
 pub const MAX_TIMEOUT: u64 = 24 * 3600;
-/// Why a machine that lacks these operations is skipped.
-pub const TOO_OLD: &str = "its version has no cluster upgrades; run `skiff upgrade` on it once";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Operation {

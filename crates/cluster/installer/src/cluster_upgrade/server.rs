@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 use super::client::{CallError, Client};
 use super::machine::LocalMachine;
-use super::protocol::{Operation, Status, TOO_OLD};
+use super::protocol::Operation;
 
 /// Serves `skiff upgrade --cluster` in `skiff server`.
 pub struct UpgradeServer {
@@ -94,14 +94,7 @@ impl UpgradeServer {
         // A server has a record for each port that it has ever had.
         for server in self.list_servers().await?.iter().filter(|server| server.name == name) {
             let client = self.connect(server.address).map_err(internal_error)?;
-            let response = match client.call(&format!("relayed/{name}/{operation}"), body).await {
-                Err(CallError::NotFound) if operation == Operation::Status => {
-                    describe_older_server(&client).await
-                }
-                response => response,
-            };
-
-            match response {
+            match client.call(&format!("relayed/{name}/{operation}"), body).await {
                 Err(CallError::Unavailable(message)) => failure = ApiError::service_unavailable(message),
                 response => return response.map_err(|error| ApiError::bad_request(error.to_string())),
             }
@@ -120,10 +113,4 @@ impl UpgradeServer {
 
 fn internal_error(error: anyhow::Error) -> ApiError {
     ApiError::internal(format!("{error:#}"))
-}
-
-/// The version of a server that stays behind limits that of the other machines.
-async fn describe_older_server(client: &Client) -> Result<Value, CallError> {
-    let version = api_client::version::real_version(&client.get("/version").await?).to_owned();
-    Ok(json!(Status { version, obstacle: Some(TOO_OLD.to_owned()), ..Status::default() }))
 }

@@ -11,7 +11,6 @@ use tokio::time::Instant;
 
 use super::client::{CallError, Client, POLL_INTERVAL, retry};
 use super::plan::{self, Decision, Machine, NodeState, Target};
-use super::protocol::TOO_OLD;
 
 /// After a server's restart, agents take up to 15 seconds to open their tunnels again.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
@@ -20,9 +19,9 @@ const CONCURRENCY: usize = 16;
 /// The servers and then the agents. All are pending, except those named in `skipped`.
 pub async fn list_machines(client: &Client, skipped: &[String]) -> Result<Vec<Machine>> {
     let servers = match client.call("servers", &[]).await {
-        Err(CallError::NotFound) => bail!(
-            "the API server has no cluster upgrades; if it is Skiff 0.2.0 or earlier, run `skiff upgrade` on each machine"
-        ),
+        Err(CallError::NotFound) => {
+            bail!("the API server has no cluster upgrades; it must be a `skiff server`")
+        }
         listed => listed.context("cannot list the servers")?,
     };
     let nodes = client.get("/api/v1/nodes").await.context("cannot list the nodes")?;
@@ -67,13 +66,25 @@ pub async fn list_machines(client: &Client, skipped: &[String]) -> Result<Vec<Ma
     Ok(machines)
 }
 
-/// A server's own node opens no tunnel. One that does has joined under the name of a server that was removed.
-async fn has_tunnel(client: &Client, agent: &Machine) -> bool {
-    matches!(client.read_status(agent).await, Ok(_) | Err(CallError::NotFound))
+/// The machines with their versions. A server without a Node is asked for its own, which stays empty if it is offline.
+pub async fn read_versions(client: &Client) -> Result<Vec<Machine>> {
+    let mut machines = list_machines(client, &[]).await?;
+    for server in machines.iter_mut().filter(|machine| machine.is_server && machine.version.is_empty()) {
+        match client.read_status(server).await {
+            Ok(status) => server.version = escape(&status.version),
+            Err(error) => tracing::warn!(%error, "cannot read the version of {server}"),
+        }
+    }
+    Ok(machines)
 }
 
-/// Fails if a machine that has the new binary cannot start pods. Its health check was run by its old binary, and that of 0.3.0
-/// does not know the self-test.
+/// A server's own node opens no tunnel. One that does has joined under the name of a server that was removed.
+async fn has_tunnel(client: &Client, agent: &Machine) -> bool {
+    client.read_status(agent).await.is_ok()
+}
+
+/// Fails if a machine that has the new binary cannot start pods. Its own health check passes if the old binary had no
+/// self-test result to compare with.
 pub async fn check_upgraded_nodes(client: &Client, machines: &[Machine]) -> Result<()> {
     let nodes = retry(&|| client.get("/api/v1/nodes")).await.context("cannot list the nodes")?;
     for node in nodes.array_field("items").iter().filter(|node| has_condition(node, PODS_CANNOT_START)) {
@@ -145,7 +156,6 @@ async fn inspect_machine(
     machine.decision = match response {
         Ok(status) if status.is_upgrading => bail!("another upgrade is running on {machine}"),
         Ok(status) => plan::decide(&status, machine.node, target),
-        Err(CallError::NotFound) => Decision::Skip(TOO_OLD.to_owned()),
         Err(CallError::Unavailable(message)) => Decision::Skip(match machine.node {
             NodeState::Ready => format!("it is offline or unreachable: {message}"),
             NodeState::NotReady => "it is offline".to_owned(),

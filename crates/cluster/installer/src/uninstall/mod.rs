@@ -33,8 +33,7 @@ use crate::processes::{
 };
 use crate::secrets::token_file;
 use crate::service::{
-    BINARY, CACHE_DIR, PREVIOUS_BINARY, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl,
-    unit_name,
+    BINARY, CACHE_DIR, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl, unit_name,
 };
 use crate::trial::Trial;
 use crate::{environment, openrc, units};
@@ -243,10 +242,7 @@ fn installed_files(root: &Path) -> Vec<PathBuf> {
         files.push(root.join(environment::file(role)));
     }
     files.push(root.join(SHARED_KUBECONFIG.trim_start_matches('/')));
-
-    let binary = root.join(BINARY);
-    files.push(binary.with_file_name(PREVIOUS_BINARY));
-    files.push(binary);
+    files.push(root.join(BINARY));
     files
 }
 

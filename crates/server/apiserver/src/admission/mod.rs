@@ -15,6 +15,7 @@ mod event_rate_limit;
 mod extended_resource_toleration;
 mod limit_ranger;
 mod namespace_lifecycle;
+mod node_release;
 mod node_restriction;
 mod owner_references;
 mod pod_node_selector;
@@ -164,6 +165,7 @@ impl Admission {
             timer.checked("DefaultIngressClass", default_ingress_class::admit(lookup, request).await)?;
         }
         devices::admit(&self.clock, request);
+        node_release::admit(request)?;
         authority::admit(lookup, &self.authorizer, request).await?;
 
         Ok(Vec::new())

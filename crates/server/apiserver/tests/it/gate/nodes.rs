@@ -246,3 +246,19 @@ async fn a_node_deletes_no_collection_even_if_rbac_allows_it() {
     assert!(message.ends_with("can only delete its own objects, by name"), "{message}");
     cluster.must(&node("a"), "DELETE", "/api/v1/nodes/a", None).await;
 }
+
+#[tokio::test]
+async fn a_kubelet_of_a_release_that_is_too_old_cannot_register() {
+    let cluster = Cluster::new().await;
+    let object = |name: &str, version: &str| json!({"metadata": {"name": name}, "status": {"nodeInfo": {"kubeletVersion": version}}});
+    cluster.must(&node("own"), "POST", "/api/v1/nodes", Some(&object("own", api_machinery::VERSION))).await;
+    cluster.must(&node("stock"), "POST", "/api/v1/nodes", Some(&object("stock", "v1.34.3"))).await;
+
+    let old = object("old", "v1.37.1+skiff-0.4.0");
+    let message = cluster.refused(&node("old"), 403, "POST", "/api/v1/nodes", Some(&old)).await;
+    assert!(message.contains("Skiff 0.4 is too old"), "{message}");
+
+    // A restore creates any Node, whose kubelet then keeps its status true.
+    let restored = cluster.must(&admin(), "POST", "/api/v1/nodes", Some(&old)).await;
+    cluster.must(&node("old"), "PUT", "/api/v1/nodes/old/status", Some(&restored)).await;
+}

@@ -399,16 +399,16 @@ impl UpgradeHandler for OnlyAgents {
 }
 
 #[tokio::test]
-async fn an_upgrade_tells_an_older_agent_from_one_that_is_offline() {
+async fn an_upgrade_tells_an_agent_that_refuses_from_one_that_is_offline() {
     let machine = Machine::start(Config { cluster_upgrade: Some(Arc::new(OnlyAgents)), ..local() }).await;
     let post = async |body: Value| {
         machine.cluster.send(&admin(), "POST", "/v1-skiff/upgrade/agents/a/status", Some(&body)).await.0
     };
     assert_eq!(post(json!({})).await, 503);
 
-    // Like 0.2.0, it serves only CONNECT.
+    // This one serves only CONNECT.
     machine.agent(machine.node(), Vec::new());
     machine.tunnels(1).await;
-    assert_eq!(post(json!({})).await, 404);
+    assert_eq!(post(json!({})).await, 400);
     assert_eq!(post("x".repeat(tunnel::MAX_REQUEST_BYTES).into()).await, 413);
 }

@@ -270,9 +270,9 @@ fn a_member_recovers_from_interruptions_and_a_new_address() {
     let broken = format!("PATH={}:$PATH", broken_etcd(&cluster).display());
     let error = refused(&cluster, &broken, &format!("{alone} --cluster-init"));
     assert!(error.contains("disk on fire"), "{error}");
-    // An agent's variables do not disturb an existing server.
-    let variables = format!("SKIFF_URL=https://{NODE}:6443 SKIFF_TOKEN=abcdef.0123456789abcdef");
-    cluster.start_skiff_with(&variables, "server.log", &alone);
+    let error = refused(&cluster, &format!("SKIFF_URL=https://{NODE}:6443"), &alone);
+    assert!(error.contains("a cluster of its own"), "{error}");
+    cluster.start_skiff_with("SKIFF_URL= SKIFF_TOKEN=", "server.log", &alone);
     cluster.wait_for_server();
     cluster.kubectl("create configmap between");
     kill_server(&cluster);

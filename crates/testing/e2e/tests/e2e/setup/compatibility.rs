@@ -125,13 +125,7 @@ fn an_upgrade_of_the_controllers_replaces_no_pod() {
 #[test]
 fn released_commands_and_flags_still_exist() {
     let mut commands: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    let releases = [
-        include_str!("../../../fixtures/format-1/commands.txt"),
-        include_str!("../../../fixtures/commands-b6b25c32.txt"),
-        include_str!("../../../fixtures/commands-7dafe7fc.txt"),
-        include_str!("../../../fixtures/commands-f59f7a7e.txt"),
-    ];
-    for line in releases.into_iter().flat_map(str::lines) {
+    for line in include_str!("../../../fixtures/commands.txt").lines() {
         let (command, flag) = line.split_once(": ").unwrap();
         commands.entry(command).or_default().push(flag);
     }

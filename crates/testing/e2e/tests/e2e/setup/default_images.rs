@@ -50,7 +50,6 @@ fn every_default_image_is_found() {
     for name in ["busybox:", "klipper-helm:", "/etcd:", "/kubectl:v1.", "traefik:"] {
         assert!(images.contains(name), "{name}: {images}");
     }
-    assert!(!images.contains("etcd:3.6.8-0"), "a former default would fail the check for ever: {images}");
 }
 
 #[test]

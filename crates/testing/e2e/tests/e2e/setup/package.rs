@@ -69,17 +69,18 @@ fn check_sbom(cluster: &Cluster) {
     }
 }
 
-fn check_containerd_is_kept_but_not_installed(cluster: &Cluster) {
+fn check_containerd_is_not_installed(cluster: &Cluster) {
     let installed_along = cluster.inside("dpkg-query --show --showformat '${Depends} ${Recommends}' skiff");
     assert!(!installed_along.contains("containerd"), "{installed_along}");
-    assert!(!apt_keeps_containerd(cluster));
-
-    cluster.inside("/var/lib/dpkg/info/skiff.postinst configure 0.2.0");
-    assert!(apt_keeps_containerd(cluster));
 }
 
-fn apt_keeps_containerd(cluster: &Cluster) -> bool {
-    cluster.inside("apt-config dump APT::NeverAutoRemove").contains("^containerd$")
+/// Tries the packages beside stand-ins for other releases, on another machine.
+fn check_other_releases(builder: &Cluster) {
+    let machine = Cluster::machine("package-releases", Form::Server);
+    overlay_system(&machine);
+    machine.inside(&format!("cp -r {}/packages {}", builder.state().display(), machine.state().display()));
+
+    run_script(&machine, &format!("{SCENARIOS}/packages.sh"));
 }
 
 /// Runs `install.sh` on another machine, against the packages that were built on this one.
@@ -115,13 +116,14 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
     check_sbom(&cluster);
     check_install_script(&cluster);
+    check_other_releases(&cluster);
 
     overlay_system(&cluster);
     // Minimal systems tell dpkg to skip documentation.
     cluster.inside(&format!("dpkg --no-triggers --path-include='/usr/share/*' --install {packages}/*.deb"));
     check_small_commands(&cluster);
     check_notices(&cluster);
-    check_containerd_is_kept_but_not_installed(&cluster);
+    check_containerd_is_not_installed(&cluster);
 
     cluster.prepare();
     cluster.inside(&format!("/usr/bin/skiff install {}", cluster.server_arguments()));
@@ -150,5 +152,4 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     assert!(removal.contains("skiff uninstall --keep-data"), "{removal}");
     cluster.inside(&format!("{skiff} uninstall --cgroup-root /skiff-{}", cluster.name()));
     cluster.inside("test -x /usr/bin/skiff && dpkg --no-triggers --remove skiff && ! test -e /usr/bin/skiff");
-    assert!(!apt_keeps_containerd(&cluster));
 }

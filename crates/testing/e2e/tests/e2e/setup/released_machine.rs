@@ -1,4 +1,4 @@
-//! The files that 0.4.0 puts on a machine keep their meaning. See `fixtures/README.md`.
+//! The files that a release has put on a machine keep their meaning. See `fixtures/README.md`.
 
 use crate::harness::machine::{Cluster, Form, binary};
 use crate::setup::system::use_private_directories;

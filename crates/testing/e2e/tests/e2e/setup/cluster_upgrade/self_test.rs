@@ -36,7 +36,7 @@ fn a_binary_that_starts_no_pods_goes_no_further() {
     shell(&network, "cmp old server-1-disk/bin/skiff");
     wait_for_conditions("Ready");
 
-    // As with 0.3.0, nothing shows that the old binary did better.
+    // Without a report, nothing shows that the old binary did better.
     wait_until_passed(&server.machine.data(), "a container");
     std::fs::write(server.machine.data().join("agent/self-test.json"), "").expect("an unreadable report");
     for _attempt in 0..2 {

@@ -49,6 +49,9 @@ refuses "not on Linux on riscv64" install_on riscv64
 SKIFF_URL=https://127.0.0.1:6443 SKIFF_TOKEN=secret sh install.sh
 grep '^ExecStart="/usr/local/bin/skiff" "agent"' /etc/systemd/system/skiff-agent.service
 refuses "has the agent installed" sh install.sh server
+printf '#!/bin/sh\necho skiff v1.37.1+skiff-0.1.0\n' | install /dev/stdin /usr/local/bin/skiff
+refuses "Skiff 0.1 is too old" sh install.sh
+says skiff-0.1.0 /usr/local/bin/skiff
 rm /etc/systemd/system/skiff-agent.service* /usr/local/bin/skiff
 
 mkdir -p /run/systemd/system

@@ -1,9 +1,10 @@
 //! Repository chores that need more than a line of shell: `tidy` holds the parts of the style that a machine can
-//! check, `images` builds the container images that the demo and the tests run, `vm` runs tests on another kernel in a
-//! virtual machine. Nothing here ships.
+//! check, `images` builds the container images that the demo and the tests run, `pack-tables` finishes the release binary,
+//! `vm` runs tests on another kernel in a virtual machine. Nothing here ships.
 
 mod debian;
 mod images;
+mod pack_tables;
 mod system;
 mod tidy;
 mod upstream_tables;
@@ -43,6 +44,13 @@ enum Task {
     },
     /// Build Skiff's own OCI image from out/bin/skiff, as out/images/skiff/skiff-image.tar
     SkiffImage,
+    /// Compress the unwinding tables of a static Skiff
+    PackTables {
+        /// The binary as it was linked
+        binary: PathBuf,
+        /// Where to write the result
+        output: PathBuf,
+    },
     /// Compare the tables of protobuf numbers, field presence and feature gates with upstream's source
     UpstreamTables {
         /// A checkout of kubernetes/kubernetes
@@ -62,6 +70,7 @@ fn main() -> ExitCode {
                 .and_then(|()| if applications { images::build_applications(&out) } else { Ok(()) })
         }
         Task::SkiffImage => images::build_skiff(&repository().join("out/images")),
+        Task::PackTables { binary, output } => pack_tables::run(&binary, &output),
         Task::UpstreamTables { checkout } => upstream_tables::run(&repository(), &checkout),
         Task::Vm(options) => vm::run(&repository(), &options),
     };

@@ -1,6 +1,8 @@
 //! The binary. It is a package of its own because its optimisation level is also that of link-time optimisation, while the
 //! commands and their flags are optimised for size (ADR 39).
 
+mod unwinding;
+
 #[global_allocator]
 static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
 

@@ -72,6 +72,9 @@ try_workloads() {
 }
 
 without_memory_cgroup() {
+  step "a panic stays contained"
+  /test/skiff check-panics
+
   step "restore a snapshot from x86-64"
   /test/skiff snapshot restore /test/snapshot
   install -D --target-directory $data/agent/images /test/busybox.tar

@@ -16,8 +16,8 @@ const DECOMPRESSORS: [&str; 12] = [
     "zstd::stream",
     "zstd::bulk",
     "zstd::decode_all",
+    "zstd_safe::decompress",
     "decompress_size_prepended",
-    "lz4_flex::decompress",
     "block::decompress",
     "lz4_flex::frame",
 ];
@@ -32,6 +32,7 @@ enum Bound {
 /// Files below `crates/`.
 const ALLOWED: &[(&str, Bound)] = &[
     ("api/catalog/src/schemas.rs", Bound::OwnInput),
+    ("base/unwind-tables/src/block.rs", Bound::Limit("MAX_BLOCK_BYTES")),
     ("cluster/backup/src/archive/reader.rs", Bound::Limit("MAX_CHUNK_BYTES")),
     ("cluster/preflight/src/kernel.rs", Bound::OwnInput),
     // It streams the archives that the machine's administrator provides.

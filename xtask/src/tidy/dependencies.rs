@@ -279,7 +279,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     ("settings", &["api-machinery", "api-client", "field-support", "host"]),
     ("audit", &["api-machinery", "http-client"]),
-    ("skiff", &["host", "skiff-commands"]),
+    ("skiff", &["host", "skiff-commands", "unwind-tables"]),
     ("skiff-commands", &["*"]),
     ("e2e", &[]),
     ("test-support", &["host"]),
@@ -291,8 +291,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("small-code", &[]),
     ("transport", &[]),
     ("trust", &[]),
+    ("unwind-tables", &[]),
     ("workspace-hack", &[]),
-    ("xtask", &[]),
+    ("xtask", &["unwind-tables"]),
 ];
 
 /// Crates that all may depend on.

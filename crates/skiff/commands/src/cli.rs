@@ -13,7 +13,6 @@ use installer::install::InstallFlags;
 use installer::service::Service;
 use installer::uninstall::UninstallFlags;
 use installer::uninstall::stop::StopFlags;
-use join::server_token::ServerToken;
 use join::token_command::TokenFlags;
 use kube_proxy::options::KubeProxyFlags;
 use kubelet::options::KubeletFlags;
@@ -177,6 +176,9 @@ pub enum Command {
     Console(console::command::ConsoleFlags),
     /// Check that this machine can run a server or an agent with the given flags, and show how to fix it
     CheckConfig(preflight::CheckConfigFlags),
+    /// Check that a panic stays contained in this binary
+    #[command(hide = true)]
+    CheckPanics,
     /// Run a benchmark
     Bench(BenchFlags),
     /// Install this binary and a systemd or OpenRC service that runs it, and test the node
@@ -217,14 +219,7 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     }
 
     let name = if has_node { Some(node.name()?) } else { None };
-    let mut token = line.given("token").map(str::to_owned);
-    let is_from_environment = line.variables.contains_key(OsStr::new("SKIFF_TOKEN"));
-    let is_server_token = |token: &str| matches!(ServerToken::parse(token, None), Ok(Some(_)));
-    if role == "server" && is_from_environment && !token.as_deref().is_none_or(is_server_token) {
-        token = None;
-        tracing::warn!("ignoring SKIFF_TOKEN, which is not a server token");
-    }
-
+    let token = line.given("token").filter(|token| !token.is_empty()).map(str::to_owned);
     Ok(Service {
         role,
         node: name,

@@ -24,9 +24,11 @@ mod import;
 mod load_balancers;
 mod local_storage;
 mod logging;
+mod migrations;
 mod node_name;
 mod node_process;
 mod node_token;
+mod panic_check;
 mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;
@@ -195,6 +197,7 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
     });
 
     let outcome = runtime.block_on(async {
+        service::check_start(service.as_ref()).await?;
         tokio::select! {
             outcome = work => outcome,
             () = small_code::fatal_panic() => Err(anyhow::anyhow!("exiting because a task has panicked; see above")),
@@ -250,6 +253,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Console(flags) => {
             console::command::run(flags, settings::config_file::data_dir, shutdown).await
         }
+        Command::CheckPanics => panic_check::run().await,
         Command::CheckConfig(flags) => checks::run(flags).await,
         Command::Install(flags) => installer::install::run(flags, validation::parse_new_service).await,
         Command::Upgrade(flags) => upgrade::run(*flags, cli::parse_service, shutdown).await,

@@ -29,9 +29,6 @@ build: setup-build ## Build a barely optimised static binary, much faster
 package: setup-package release ## Build a .deb, an RPM and a tarball with checksums in out/packages
 	scripts/package
 
-# Set-up installs this Rust only if rustup cannot add the target.
-release-arm64 package-arm64: PATH := $(CURDIR)/out/rust-arm64/bin:$(PATH)
-
 release-arm64: ## Cross-compile the release binary for arm64
 	scripts/setup --arm64
 	SKIFF_ARCH=arm64 scripts/release

@@ -133,8 +133,8 @@ impl Entropy {
         let mut drawn = vec![0; 8 * len];
         self.fill(&mut drawn);
 
-        let letters = drawn.chunks_exact(8).map(|bytes| {
-            let number = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
+        let letters = drawn.as_chunks::<8>().0.iter().map(|bytes| {
+            let number = u64::from_le_bytes(*bytes);
             // The modulo bias is negligible.
             char::from(SUFFIX_ALPHABET[(number % SUFFIX_ALPHABET.len() as u64) as usize])
         });

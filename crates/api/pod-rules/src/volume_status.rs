@@ -225,5 +225,5 @@ pub fn status(claim: &PersistentVolumeClaim) -> Option<Status> {
 /// The PV that a new PVC must name to be filled by this request. No team can choose the name of another's volume.
 pub fn restored_volume_name(namespace: &str, claim: &str, request_id: &str) -> String {
     let digest = Sha256::digest(format!("{namespace}/{claim}/{request_id}"));
-    format!("restored-{:.32}", format!("{digest:x}"))
+    format!("restored-{:.32}", hex::encode(digest))
 }

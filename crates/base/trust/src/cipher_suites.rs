@@ -20,6 +20,10 @@ pub fn prefers_chacha20() -> bool {
 
 /// ring's algorithms, with the suites that are fastest on this processor first.
 pub fn crypto_provider() -> CryptoProvider {
+    #[expect(
+        deprecated,
+        reason = "only aws-lc has post-quantum key exchange, and deny.toml says why that is not used"
+    )]
     let provider = rustls::crypto::ring::default_provider();
     if prefers_chacha20() { with_chacha20_first(provider) } else { provider }
 }
@@ -36,7 +40,7 @@ mod tests {
 
     #[test]
     fn chacha20_comes_first_and_aes_stays() {
-        let usual = rustls::crypto::ring::default_provider();
+        let usual = crypto_provider();
         let suites: Vec<_> =
             with_chacha20_first(usual.clone()).cipher_suites.iter().map(|one| one.suite()).collect();
         assert_eq!(suites[..3], CHACHA20);

@@ -23,7 +23,7 @@ fn ca_hashes(bundle: &[u8]) -> Vec<String> {
         all.extend(file.retired);
     }
 
-    all.iter().map(|der| format!("{:x}", Sha256::digest(der))).collect()
+    all.iter().map(|der| hex::encode(Sha256::digest(der))).collect()
 }
 
 /// Opens an etcd that is unused, or known by one of the CAs in `bundle`. `options` has the identity of a new one.

@@ -353,7 +353,7 @@ fn warn_of_unused_store(data_dir: &Path) {
 pub fn identity(ca: &str) -> Result<String> {
     let certificate =
         CertificateDer::from_pem_slice(ca.as_bytes()).context("invalid cluster CA certificate")?;
-    Ok(format!("{:x}", Sha256::digest(&certificate)))
+    Ok(hex::encode(Sha256::digest(&certificate)))
 }
 
 fn explain_store_in_use(error: anyhow::Error, data_dir: &Path, endpoints: &str) -> anyhow::Error {

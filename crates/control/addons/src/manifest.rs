@@ -28,7 +28,7 @@ impl Document {
     pub fn expiring_job(&self) -> Option<String> {
         let is_job = self.reference.api_version == "batch/v1" && self.reference.kind == "Job";
         let expires = is_job && !self.body["spec"]["ttlSecondsAfterFinished"].is_null();
-        expires.then(|| format!("{:x}", Sha256::digest(self.body.to_string())))
+        expires.then(|| hex::encode(Sha256::digest(self.body.to_string())))
     }
 }
 

@@ -118,7 +118,7 @@ impl Record {
 }
 
 pub(crate) fn checksum(bytes: &[u8]) -> String {
-    format!("{:x}", Sha256::digest(bytes))
+    hex::encode(Sha256::digest(bytes))
 }
 
 /// `skiff-addon-NAME`. A name that is not valid there is simplified, and gets a hash.

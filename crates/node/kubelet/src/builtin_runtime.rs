@@ -163,7 +163,7 @@ impl BuiltinRuntime {
 
         let inputs =
             format!("{binary:?} {registries:?} {} {variables:?} {proxies:?} {handlers:?}", self.mirrors_only);
-        format!("{:x}", Sha256::digest(inputs))
+        hex::encode(Sha256::digest(inputs))
     }
 }
 

@@ -96,12 +96,12 @@ fn open_for_append(path: &Path) -> io::Result<File> {
     let mut file = File::options().create(true).read(true).append(true).mode(0o600).open(path)?;
 
     let found = file.metadata()?;
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if found.is_file() && found.len() > 0 {
         file.read_exact_at(&mut last, found.len() - 1)?;
     }
     // A crash may have left an incomplete line.
-    if last != [b'\n'] {
+    if last != *b"\n" {
         file.write_all(b"\n")?;
     }
     Ok(file)

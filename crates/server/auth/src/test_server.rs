@@ -43,8 +43,7 @@ impl TestServer {
     pub async fn start() -> TestServer {
         let identity = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let key = rustls::pki_types::PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
-        let config =
-            rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = rustls::ServerConfig::builder_with_provider(Arc::new(trust::crypto_provider()));
         let config = config.with_safe_default_protocol_versions().expect("versions").with_no_client_auth();
         let acceptor = TlsAcceptor::from(Arc::new(
             config.with_single_cert(vec![identity.cert.der().clone()], key).expect("TLS"),

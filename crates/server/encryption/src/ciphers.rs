@@ -7,7 +7,9 @@ use aes_gcm::aead::{Aead as _, KeyInit as _, Payload};
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
 use cbc::cipher::block_padding::Pkcs7;
-use cbc::cipher::{BlockCipher, BlockDecryptMut, BlockEncryptMut, KeyIvInit as _};
+use cbc::cipher::{
+    BlockCipherDecrypt, BlockCipherEncrypt, BlockModeDecrypt as _, BlockModeEncrypt as _, KeyIvInit as _,
+};
 use crypto_secretbox::XSalsa20Poly1305;
 use ring::aead::{AES_128_GCM, AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 
@@ -72,12 +74,15 @@ impl Algorithm {
                 let cipher = AesGcm::<Aes192, U12>::new_from_slice(key).ok()?;
                 let payload = Payload { msg: input, aad: context.as_bytes() };
                 match direction {
-                    Direction::Encrypt => cipher.encrypt(nonce.into(), payload).ok(),
-                    Direction::Decrypt => cipher.decrypt(nonce.into(), payload).ok(),
+                    Direction::Encrypt => cipher.encrypt(nonce.try_into().ok()?, payload).ok(),
+                    Direction::Decrypt => cipher.decrypt(nonce.try_into().ok()?, payload).ok(),
                 }
             }
             (Algorithm::AesGcm, _) => gcm(direction, key, nonce, context, input),
             (Algorithm::Secretbox, _) => {
+                // Its traits are of an older version than those of AES.
+                use crypto_secretbox::aead::{Aead as _, KeyInit as _};
+
                 let cipher = XSalsa20Poly1305::new_from_slice(key).ok()?;
                 match direction {
                     Direction::Encrypt => cipher.encrypt(nonce.into(), input).ok(),
@@ -103,14 +108,14 @@ enum Direction {
 
 fn cbc<C>(direction: Direction, key: &[u8], iv: &[u8], input: &[u8]) -> Option<Vec<u8>>
 where
-    C: BlockCipher + BlockEncryptMut + BlockDecryptMut + cbc::cipher::KeyInit,
+    C: BlockCipherEncrypt + BlockCipherDecrypt + cbc::cipher::KeyInit,
 {
     match direction {
         Direction::Encrypt => {
-            Some(cbc::Encryptor::<C>::new_from_slices(key, iv).ok()?.encrypt_padded_vec_mut::<Pkcs7>(input))
+            Some(cbc::Encryptor::<C>::new_from_slices(key, iv).ok()?.encrypt_padded_vec::<Pkcs7>(input))
         }
         Direction::Decrypt => {
-            cbc::Decryptor::<C>::new_from_slices(key, iv).ok()?.decrypt_padded_vec_mut::<Pkcs7>(input).ok()
+            cbc::Decryptor::<C>::new_from_slices(key, iv).ok()?.decrypt_padded_vec::<Pkcs7>(input).ok()
         }
     }
 }

@@ -80,7 +80,7 @@ fn directory_name(scripts: &[Script]) -> String {
     for script in scripts {
         digest.update(&script.text);
     }
-    format!("{}-{}", env!("CARGO_PKG_VERSION"), &format!("{:x}", digest.finalize())[..12])
+    format!("{}-{}", env!("CARGO_PKG_VERSION"), &hex::encode(digest.finalize())[..12])
 }
 
 /// The user's cache directory, or else a temporary one: users in CI containers often have no home.

@@ -40,7 +40,7 @@ fn secrets(context: &Context) -> Api<Secret> {
 }
 
 fn hex_digest(text: &str) -> String {
-    format!("{:x}", Sha256::digest(text))
+    hex::encode(Sha256::digest(text))
 }
 
 /// Creates the key unless it exists, and returns whether it did.
@@ -51,7 +51,7 @@ pub async fn create_key(context: &Context) -> Result<bool> {
 
     let mut random = [0; 32];
     context.entropy.fill(&mut random);
-    let key = format!("{:x}", Sha256::digest(random));
+    let key = hex::encode(Sha256::digest(random));
     let secret = Secret {
         metadata: ObjectMeta { name: Some(SECRET.to_owned()), ..ObjectMeta::default() },
         data: Some([(SECRET_FIELD.to_owned(), ByteString(key.into_bytes()))].into()),

@@ -126,7 +126,7 @@ impl Inputs {
         }
         inputs.add_set_values(chart);
 
-        inputs.release_hash = format!("{:x}", hash.finalize());
+        inputs.release_hash = hex::encode(hash.finalize());
         Ok(inputs)
     }
 

@@ -59,7 +59,7 @@ fn read_balancer(node: Node<'_, '_>) -> Balancer {
 
 /// The name of a Service's load balancer, and what the names of its target groups begin with.
 pub(super) fn base_name(cluster: &str, service: &ServiceId) -> String {
-    let digest = format!("{:x}", Sha256::digest(format!("{cluster}/{}", service.uid)));
+    let digest = hex::encode(Sha256::digest(format!("{cluster}/{}", service.uid)));
     format!("k8s-{}", &digest[..20])
 }
 

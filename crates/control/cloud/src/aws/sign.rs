@@ -67,7 +67,7 @@ pub fn sign(
         headers.push((name.as_str(), value.to_str()?));
     }
     // The signer logs its input at the level `trace`, and a body may hold a token.
-    let body = SignableBody::Precomputed(format!("{:x}", Sha256::digest(request.body())));
+    let body = SignableBody::Precomputed(hex::encode(Sha256::digest(request.body())));
     let signable = SignableRequest::new(
         request.method().as_str(),
         request.uri().to_string(),

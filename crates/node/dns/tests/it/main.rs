@@ -82,7 +82,7 @@ fn query(name: &str, size: Option<u16>) -> Vec<u8> {
     packet.set_flags(PacketFlag::RECURSION_DESIRED);
     packet.questions.push(Question::new(Name::new_unchecked(name), TYPE::A.into(), CLASS::IN.into(), false));
     if let Some(udp_packet_size) = size {
-        *packet.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size, version: 0 });
+        *packet.opt_mut() = Some(OPT { flags: 0, opt_codes: Vec::new(), udp_packet_size, version: 0 });
     }
     packet.build_bytes_vec().unwrap()
 }

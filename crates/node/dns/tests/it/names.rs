@@ -174,7 +174,7 @@ fn an_external_name_is_followed_for_addresses_only() {
 fn a_datagram_may_be_as_large_as_the_client_offers() {
     let plain = query(TYPE::A, "many@");
     let mut packet = Packet::parse(&plain).unwrap();
-    *packet.opt_mut() = Some(OPT { opt_codes: Vec::new(), udp_packet_size: 8192, version: 0 });
+    *packet.opt_mut() = Some(OPT { flags: 0, opt_codes: Vec::new(), udp_packet_size: 8192, version: 0 });
     let found = describe(answer(&crate::zone(), &packet.build_bytes_vec().unwrap(), Transport::Udp));
     assert_eq!(found.split(' ').count(), 1 + 200);
 }

@@ -82,7 +82,7 @@ impl ContainerdAdditions {
             }
             Err(error) => Err(error.to_string()),
         };
-        format!("{:x}", Sha256::digest(format!("{settings:?}")))
+        hex::encode(Sha256::digest(format!("{settings:?}")))
     }
 
     /// The first setting of the drop-ins, with its location.

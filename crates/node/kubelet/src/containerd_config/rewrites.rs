@@ -13,7 +13,7 @@ const ALIAS_SUFFIX: &str = ".rewrite.invalid";
 
 /// The alias for the mirrors of a key of `mirrors`.
 pub(super) fn alias(registry: &str) -> String {
-    let digest = format!("{:x}", Sha256::digest(registry));
+    let digest = hex::encode(Sha256::digest(registry));
     format!("{}{ALIAS_SUFFIX}", &digest[..12])
 }
 

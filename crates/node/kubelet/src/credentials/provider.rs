@@ -120,7 +120,7 @@ impl Provider {
         let identity = &account.identity;
         let annotations = &account.annotations;
         if self.caches_by_token() {
-            let token = format!("{:x}", Sha256::digest(&account.token));
+            let token = hex::encode(Sha256::digest(&account.token));
             return (json!([identity, annotations, token]).to_string(), account.renew_at);
         }
         (json!([identity, annotations]).to_string(), Timestamp::MAX)

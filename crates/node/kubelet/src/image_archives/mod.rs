@@ -348,8 +348,8 @@ fn damaged_blob(input: impl io::Read) -> Option<String> {
             continue;
         }
 
-        let mut hash = Sha256::new();
-        let is_intact = io::copy(&mut entry, &mut hash).is_ok() && format!("{:x}", hash.finalize()) == digest;
+        let mut hash = digest_io::IoWrapper(Sha256::new());
+        let is_intact = io::copy(&mut entry, &mut hash).is_ok() && hex::encode(hash.0.finalize()) == digest;
         if !is_intact {
             return Some(digest.to_owned());
         }

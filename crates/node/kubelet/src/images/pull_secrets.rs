@@ -31,7 +31,7 @@ impl ImageManager {
         let mut credentials = Vec::new();
         for auth in secret_auths {
             // The holder is written to the pull records on disk, so it is only a hash of the secret.
-            let holder = format!("{:x}", Sha256::digest(auth.encode_to_vec()));
+            let holder = hex::encode(Sha256::digest(auth.encode_to_vec()));
             credentials.push(Credentials { holder: Some(holder), auth });
         }
 

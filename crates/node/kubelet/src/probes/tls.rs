@@ -74,7 +74,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_certificate_that_rustls_cannot_parse_is_accepted() {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let key = PrivatePkcs8KeyDer::from(rcgen::KeyPair::generate().expect("a key").serialize_der());
         let key = provider.key_provider.load_private_key(key.into()).expect("a usable key");
         let certified = CertifiedKey::new(vec![CertificateDer::from(vec![0x30, 0])], key);

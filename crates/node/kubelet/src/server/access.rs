@@ -108,7 +108,7 @@ impl Authorizer {
             return Err(unauthorized());
         }
 
-        let key = format!("{:x}", Sha256::digest(token.trim()));
+        let key = hex::encode(Sha256::digest(token.trim()));
         if let Some(cached) = self.token_reviews.get(&key) {
             return cached.ok_or_else(unauthorized);
         }

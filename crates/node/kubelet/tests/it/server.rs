@@ -57,7 +57,7 @@ async fn connect(port: u16, authority: &Authority, client: Option<(String, Strin
     roots
         .add(CertificateDer::from_pem_slice(authority.pem.as_bytes()).expect("a certificate"))
         .expect("a root");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trust::crypto_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")

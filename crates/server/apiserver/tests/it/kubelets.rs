@@ -45,7 +45,7 @@ impl Kubelet {
         let (chain, key) = authority.sign(name);
         let mut roots = rustls::RootCertStore::empty();
         roots.add(authority.certificate.clone()).expect("a CA");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let clients =
             rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
         let config = rustls::ServerConfig::builder_with_provider(provider)

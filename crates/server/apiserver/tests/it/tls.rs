@@ -131,7 +131,7 @@ impl Client {
     ) -> Client {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(secured.authority.certificate.clone()).expect("a CA");
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let builder = rustls::ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

@@ -30,7 +30,10 @@ impl Fixture {
     async fn start(protocol: &str) -> Fixture {
         let signed = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a certificate");
         let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
-        let config = rustls::ServerConfig::builder().with_no_client_auth();
+        let config = rustls::ServerConfig::builder_with_provider(trust::crypto_provider().into())
+            .with_safe_default_protocol_versions()
+            .expect("versions")
+            .with_no_client_auth();
         let mut config = config.with_single_cert(vec![signed.cert.der().clone()], key).expect("valid");
         config.alpn_protocols = vec![protocol.into()];
 

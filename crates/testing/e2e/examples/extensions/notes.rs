@@ -18,7 +18,6 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use kube::Client;
 use kube::api::{Api, Patch, PatchParams, PostParams};
 use rustls::RootCertStore;
-use rustls::crypto::ring;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use rustls::server::WebPkiClientVerifier;
@@ -60,7 +59,7 @@ pub async fn run(client: Client, namespace: &str) -> Result<()> {
     for authority in CertificateDer::pem_slice_iter(setting("requestheader-client-ca-file")?.as_bytes()) {
         roots.add(authority?)?;
     }
-    let provider = Arc::new(ring::default_provider());
+    let provider = Arc::new(trust::crypto_provider());
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
     // Clients without a certificate may connect, so that the kubelet's probes work. They are not authenticated.
     let clients = clients.allow_unauthenticated().build()?;

@@ -16,7 +16,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConfig;
-use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
 use serde::Serialize;
@@ -55,7 +54,7 @@ impl Certificate {
 
     /// The TLS configuration; `clients` verifies client certificates, if any are accepted.
     pub fn config(self, clients: Option<Arc<dyn ClientCertVerifier>>) -> Result<ServerConfig> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let config = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
         let config = match clients {
             Some(clients) => config.with_client_cert_verifier(clients),

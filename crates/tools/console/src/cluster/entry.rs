@@ -324,7 +324,7 @@ impl Entry {
             api::strip_managed_fields(&mut object);
             let json = serde_json::to_vec(&object).expect("a Value can be written");
             // A copy, because the compressor's buffer is larger than its input.
-            entry.compressed_json = lz4_flex::compress_prepend_size(&json).as_slice().into();
+            entry.compressed_json = lz4_flex::block::compress_prepend_size(&json).as_slice().into();
         }
         entry
     }
@@ -336,7 +336,7 @@ impl Entry {
 
     /// Empty unless it [has JSON](Entry::has_json).
     pub fn json(&self) -> Vec<u8> {
-        let json = lz4_flex::decompress_size_prepended(&self.compressed_json).unwrap_or_default();
+        let json = lz4_flex::block::decompress_size_prepended(&self.compressed_json).unwrap_or_default();
         containment::spend(json.len() * DECODING_COST);
         json
     }

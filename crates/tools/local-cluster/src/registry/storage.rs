@@ -95,10 +95,10 @@ impl Storage {
         let mut file = std::fs::File::open(&upload)?;
         let hashed = small_code::spawn_blocking(move || {
             file.try_lock().map_err(|_| invalid("the upload is still being written"))?;
-            let mut hash = Sha256::new();
+            let mut hash = digest_io::IoWrapper(Sha256::new());
             io::copy(&mut file, &mut hash)?;
             file.sync_all()?;
-            io::Result::Ok((format!("sha256:{:x}", hash.finalize()), file))
+            io::Result::Ok((format!("sha256:{}", hex::encode(hash.0.finalize())), file))
         });
         let (digest, _locked) = hashed.await??;
 

@@ -72,7 +72,7 @@ impl Toys {
         for proxy in CertificateDer::pem_slice_iter(proxies.as_bytes()) {
             roots.add(proxy.expect("a certificate")).expect("an authority");
         }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
         let (chain, key) = authority.sign("web.default.svc");
         let config =

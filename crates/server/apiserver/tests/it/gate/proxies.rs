@@ -92,7 +92,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Both for T {}
 
 fn acceptor() -> TlsAcceptor {
     let (chain, key) = Authority::new().sign("somebody");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(trust::crypto_provider());
     let config = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.expect("versions").with_no_client_auth().with_single_cert(chain, key);
     TlsAcceptor::from(Arc::new(config.expect("a certificate")))

@@ -37,7 +37,7 @@ impl Receiver {
     pub async fn named(name: &str) -> Receiver {
         let authority = Authority::new();
         let (chain, key) = authority.sign(name);
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(trust::crypto_provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("versions")

@@ -12,8 +12,7 @@ pub fn official_clients_do_their_work(cluster: &Cluster) {
     let kubeconfig = kubeconfig.display();
     let output = cluster.inside(&format!("out/clients/bin/python {DIRECTORY}/sites.py {kubeconfig}"));
     assert!(output.starts_with("converged"), "{output}");
-    let output =
-        cluster.inside(&format!("out/clients/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
+    let output = cluster.inside(&format!("out/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
     assert!(output.ends_with("events seen"), "{output}");
     helm(cluster);
 }

@@ -11,7 +11,7 @@ use crate::setup::local_cluster::LocalCluster;
 fn problems_are_found_and_repaired_in_a_browser() {
     let cluster = LocalCluster::place("console");
     cluster.create("--nodes 3");
-    let mut script = Command::new(repository().join("out/clients/bin/node"));
+    let mut script = Command::new(repository().join("out/bin/node"));
     script.arg("crates/testing/e2e/tests/e2e/operations/console/browser.mjs").current_dir(repository());
     // The script kills and starts nodes of this cluster.
     script.envs(cluster.command(&[]).get_envs().filter_map(|(name, value)| Some((name, value?))));

@@ -9,6 +9,7 @@ pub mod cluster_upgrade;
 mod environment;
 pub mod install;
 mod joining;
+mod machines;
 mod migrations;
 mod node_check;
 pub mod notify;

@@ -11,9 +11,9 @@ use host::process::ProcessError;
 use join::skew::{self, Skew};
 use offload::PathExt;
 
-use crate::cluster_upgrade::client::Client;
-use crate::cluster_upgrade::plan::{self, Machine};
-use crate::cluster_upgrade::survey;
+use crate::machines::client::Client;
+use crate::machines::plan::{self, Machine};
+use crate::machines::survey;
 use crate::openrc;
 use crate::service::{
     BINARY, PACKAGED_BINARY, ParseService, ROLES, ServiceProcess, connect, has_unit, runs_packaged_binary,

@@ -15,12 +15,12 @@ use clap::Args;
 use offload::PathExt;
 use tokio::time::Instant;
 
-use super::client::{CallError, Client, POLL_INTERVAL};
 use super::lock::ClusterLock;
-use super::plan::{self, Decision, Machine, Target};
-use super::protocol::{MAX_BINARY_BYTES, MAX_TIMEOUT, Operation, Status};
-use super::survey::{check_upgraded_nodes, inspect_machines, list_machines};
 use crate::binary;
+use crate::machines::client::{CallError, Client, POLL_INTERVAL};
+use crate::machines::plan::{self, Decision, Machine, Target};
+use crate::machines::protocol::{MAX_BINARY_BYTES, MAX_TIMEOUT, Operation, Status};
+use crate::machines::survey::{check_upgraded_nodes, inspect_machines, list_machines};
 use crate::upgrade::UpgradeFlags;
 
 /// The time that a machine gets beyond its health checks: for systemd, a rollback or a reboot.

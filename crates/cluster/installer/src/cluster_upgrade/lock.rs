@@ -11,8 +11,8 @@ use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tracing::instrument::WithSubscriber as _;
 
-use super::client::{CallError, Client, retry};
-use super::plan::Machine;
+use crate::machines::client::{CallError, Client, retry};
+use crate::machines::plan::Machine;
 
 const PATH: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/skiff-upgrade";
 /// Names the machine that is being restarted, which the next command would otherwise skip as offline.

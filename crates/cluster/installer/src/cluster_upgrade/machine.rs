@@ -15,8 +15,8 @@ use offload::fs::{File, Permissions};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-use super::protocol::{MAX_BINARY_BYTES, Operation, Status};
 use crate::binary::{check_digest, read_digest};
+use crate::machines::protocol::{MAX_BINARY_BYTES, Operation, Status};
 use crate::service::{has_unit, is_installed_binary, is_systemd_running, runs_packaged_binary};
 use crate::trial::{Trial, remove_if_exists};
 use crate::versions::version_of;

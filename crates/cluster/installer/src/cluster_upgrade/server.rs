@@ -24,9 +24,9 @@ use futures::future::BoxFuture;
 use rotation::ServerIdentity;
 use serde_json::{Value, json};
 
-use super::client::{CallError, Client};
 use super::machine::LocalMachine;
-use super::protocol::Operation;
+use crate::machines::client::{CallError, Client};
+use crate::machines::protocol::Operation;
 
 /// Serves `skiff upgrade --cluster` in `skiff server`.
 pub struct UpgradeServer {

@@ -92,6 +92,7 @@ pub fn main() -> ExitCode {
             | Command::History(_)
             | Command::Import(_)
             | Command::Kubeconfig(_)
+            | Command::Service(_)
             | Command::Tool(_)
             | Command::Upgrade(_)
             | Command::Volume(_)

@@ -69,6 +69,19 @@ fn a_node_offers_only_the_memory_of_the_cgroup_around_it() {
 }
 
 #[test]
+fn panics_on_many_threads_are_contained_with_little_memory() {
+    let cluster = Cluster::machine("greed-panics", Form::Server);
+    let group = cgroup_directory(&cluster, "memory");
+
+    let output = cluster.inside(&format!(
+        "set -e; mkdir -p {group}/panics; cd {group}/panics; echo 12M > $(ls memory.max memory.limit_in_bytes 2>/dev/null); \
+         echo $$ > cgroup.procs; exec {} check-panics",
+        binary().display()
+    ));
+    assert_eq!(output, "32 panics were contained, 16 of them at once");
+}
+
+#[test]
 fn a_server_whose_log_pipe_is_full_serves_and_loses_no_record() {
     let cluster = Cluster::machine("greed-log", Form::Server);
     let pipe = cluster.state().join("pipe").display().to_string();

@@ -41,7 +41,7 @@ refuses "contains a path below" run CARGO_HOME=/srv/cargo EMBEDDED=/srv/cargo/re
 
 # A current profile gets what is left below the limit.
 user mkdir out/pgo
-echo _ZN5skiff4main17h0123456789abcdefE | user tee out/pgo/skiff.profdata
+user touch out/pgo/{skiff.profdata,functions.txt}
 sha256sum Cargo.lock out/pgo/skiff.profdata >out/pgo/inputs.sha256
 releases 49 PLAIN_MB=45
 releases 49 PLAIN_MB=47
@@ -53,7 +53,7 @@ says "not using the profile" run make release
 releases 45 PLAIN_MB=45
 
 # Features may take less than that.
-says "45000000 of at most 49000000" run scripts/checks/size release
+says "45000000 of at most 47500000" run scripts/checks/size release
 releases 50 PLAIN_MB=50
 refuses "too large" run scripts/checks/size release
 

@@ -77,7 +77,7 @@ fn undocumented(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
     Ok(findings)
 }
 
-/// Product code that uses kube's typed client, which puts names into paths as they are. Tests and examples may use it.
+/// Product code that uses kube's typed client, which does not validate namespaces. Tests and examples may use it.
 fn unescaped_clients(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
     let mut findings = Vec::new();
     for file in files {
@@ -85,7 +85,7 @@ fn unescaped_clients(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>
             continue;
         }
         if read(repository, file)?.lines().any(names_kube_api) {
-            findings.push(format!("{}: use api_client::Api, which escapes names", file.display()));
+            findings.push(format!("{}: use api_client::Api, which validates namespaces", file.display()));
         }
     }
     Ok(findings)

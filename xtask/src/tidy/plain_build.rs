@@ -12,13 +12,14 @@ const CONFIG_FILE: &str = ".cargo/config.toml";
 const KNOWN_SETTING: &str = r#"rustflags = ["--cfg", "tokio_unstable"]"#;
 
 /// The version of tokio that the list below is for.
-const TOKIO_VERSION: &str = "1.54";
+const TOKIO_VERSION: &str = "1.55";
 
 /// The beginnings of the names that tokio's documentation has only with the flag.
 const UNSTABLE_NAMES: &[&str] = &[
     "HistogramConfiguration",
     "HistogramScale",
     "InvalidHistogramConfiguration",
+    "LocalEventLoop",
     "LogHistogram",
     "RngSeed",
     "TaskMeta",
@@ -26,6 +27,8 @@ const UNSTABLE_NAMES: &[&str] = &[
     "active_tasks_count",
     "blocking_queue_depth",
     "budget_forced_yield_count",
+    "build_event_loop",
+    "build_local_event_loop",
     "disable_lifo_slot",
     "enable_alt_timer",
     "enable_eager_driver_handoff",

@@ -280,7 +280,12 @@ pub(crate) mod tests {
     impl Authority {
         /// It ends when `last_year` begins, and is self-signed unless it has an issuer.
         pub(crate) fn new(name: &str, last_year: i32, issuer: Option<&Authority>) -> Authority {
-            Authority::with_key(KeyPair::generate().expect("a key"), name, last_year, issuer)
+            Authority::with_key(
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+                name,
+                last_year,
+                issuer,
+            )
         }
 
         /// A self-signed one with the same name and key.

@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_handshake_signature_is_bound_to_its_message_and_scheme() {
-        let pair = KeyPair::generate().expect("a P-256 key");
+        let pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a P-256 key");
         let der = pair.subject_public_key_info();
         let (_, key) = SubjectPublicKeyInfo::from_der(&der).expect("a public key");
         let signature = pair.sign(b"hello").expect("a signature");

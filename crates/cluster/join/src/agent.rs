@@ -461,7 +461,7 @@ mod tests {
     use super::*;
 
     fn pair(name: &str) -> CertificatePair {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut params = CertificateParams::new(Vec::new()).expect("parameters");
         params.distinguished_name.push(DnType::CommonName, format!("system:node:{name}"));
         params.not_before = rcgen::date_time_ymd(2026, 3, 1);

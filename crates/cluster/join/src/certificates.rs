@@ -148,7 +148,8 @@ pub fn renewal_time(validity: Validity, jitter: f64) -> Timestamp {
 
 /// Creates a CSR and waits for its certificate, without a timeout: approval may be manual.
 pub async fn request(client: &kube::Client, node: &str, purpose: &Purpose) -> Result<CertificatePair> {
-    let key = KeyPair::generate().context("cannot generate a private key")?;
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("cannot generate a private key")?;
     let csr = build_csr(&key, node, purpose)?;
 
     let api: Api<CertificateSigningRequest> = Api::all(client.clone());
@@ -481,7 +482,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("pki/a.pem");
         assert!(CertificatePair::read(&path).expect("no file is no error").is_none());
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let params = CertificateParams::new(Vec::new()).expect("parameters");
         let certificate = params.self_signed(&key).expect("a certificate").pem().replace("\r\n", "\n");
         let pair = CertificatePair { certificate, key: key.serialize_pem().replace("\r\n", "\n") };

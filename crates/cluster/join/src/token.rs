@@ -192,7 +192,7 @@ mod tests {
 
     #[test]
     fn an_authority_is_known_by_its_hash() {
-        let key = rcgen::KeyPair::generate().expect("a key");
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let certificate = params.self_signed(&key).expect("a certificate");
         let text = certificate.pem().replace("\r\n", "\n");
@@ -202,7 +202,7 @@ mod tests {
             Err(PinMismatch { found: sha256(text.as_bytes()) })
         );
         let ca_hash = public_key_hash(certificate.der()).expect("a certificate");
-        let other = rcgen::KeyPair::generate().expect("a key");
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let params = rcgen::CertificateParams::new(Vec::new()).expect("parameters");
         let both = format!("{}{text}", params.self_signed(&other).expect("a certificate").pem());
         assert_eq!(

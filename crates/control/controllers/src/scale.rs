@@ -154,7 +154,7 @@ pub(crate) async fn find_in_group(
 pub(crate) struct ScaleTarget {
     client: kube::Client,
     request: Request,
-    escaped_name: String,
+    name: String,
 }
 
 impl ScaleTarget {
@@ -165,9 +165,9 @@ impl ScaleTarget {
         namespace: &str,
         name: &str,
     ) -> Result<Self, ScaleError> {
-        let escaped_name = path::segment(name)?.into_owned();
+        let name = path::validate(name)?.to_owned();
         let collection = path::collection(&resource.api_version, Some(namespace), &resource.plural)?;
-        Ok(Self { client: client.clone(), request: Request::new(collection), escaped_name })
+        Ok(Self { client: client.clone(), request: Request::new(collection), name })
     }
 
     async fn send(&self, request: http::Request<Vec<u8>>) -> kube::Result<Scale> {
@@ -176,7 +176,7 @@ impl ScaleTarget {
     }
 
     pub(crate) async fn get(&self) -> kube::Result<Scale> {
-        let request = self.request.get_subresource("scale", &self.escaped_name);
+        let request = self.request.get_subresource("scale", &self.name);
         self.send(request.map_err(kube::Error::BuildRequest)?).await
     }
 
@@ -194,8 +194,7 @@ impl ScaleTarget {
     async fn replace(&self, scale: &mut Scale, replicas: i32) -> kube::Result<()> {
         scale.spec.get_or_insert_default().replicas = Some(replicas);
         let body = serde_json::to_vec(scale).map_err(kube::Error::SerdeError)?;
-        let request =
-            self.request.replace_subresource("scale", &self.escaped_name, &PostParams::default(), body);
+        let request = self.request.replace_subresource("scale", &self.name, &PostParams::default(), body);
         self.send(request.map_err(kube::Error::BuildRequest)?).await.map(drop)
     }
 }
@@ -257,7 +256,8 @@ mod tests {
             assert!(ScaleTarget::new(&client(), &things, "n", name).is_err(), "{name}");
         }
         let odd = ScaleTarget::new(&client(), &things, "n", "a?b").expect("a possible name");
-        assert_eq!(odd.escaped_name, "a%3Fb");
+        let request = odd.request.get_subresource("scale", &odd.name).expect("a request");
+        assert!(request.uri().path().ends_with("/a%3Fb/scale"), "{request:?}");
         assert!(version_path("test.example/v1/things").is_err());
     }
 }

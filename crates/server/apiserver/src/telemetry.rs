@@ -93,7 +93,7 @@ impl Telemetry {
             allow_reason: Mutex::default(),
         });
 
-        let id = HeaderValue::from_str(&id).expect("it was a header value, or is a UUID");
+        let id = HeaderValue::from_bytes(id.as_bytes()).expect("it was a header value, or is a UUID");
         // An aggregated API server then logs the same ID.
         parts.headers.insert(AUDIT_ID, id.clone());
 
@@ -339,7 +339,8 @@ pub fn client_span<B>(request: &mut Request<B>) -> Option<Span> {
     span.set_text("server.address", header_text(request.headers(), HOST));
     span.set_text("url.path", request.uri().path());
 
-    let context = HeaderValue::from_str(&span.context().to_string()).expect("it has digits and dashes only");
+    let context = HeaderValue::from_bytes(span.context().to_string().as_bytes())
+        .expect("it has digits and dashes only");
     request.headers_mut().insert(TRACEPARENT, context);
     Some(span)
 }

@@ -79,7 +79,7 @@ fn with_mandatory<'a>(stored: &'a [Arc<Value>], defaults: &'a [Value]) -> BTreeM
 }
 
 fn uid_header(object: &Value) -> HeaderValue {
-    HeaderValue::from_str(meta::uid(object)).unwrap_or(HeaderValue::from_static(""))
+    HeaderValue::from_bytes(meta::uid(object).as_bytes()).unwrap_or(HeaderValue::from_static(""))
 }
 
 impl Dispatcher {

@@ -120,7 +120,7 @@ impl Missing {
     }
 }
 
-/// Waits until the floor and `others` more threads can be created. tokio panics if it cannot create its workers.
+/// Waits until the floor and `others` more threads can be created. tokio builds no runtime without its workers.
 #[expect(clippy::disallowed_methods, reason = "there is no event for a free PID, and no runtime yet")]
 pub fn wait_until_available(others: usize) {
     let count = FLOOR + others;

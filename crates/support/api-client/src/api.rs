@@ -2,7 +2,7 @@
 //!
 //! Decoding is most of a client's code. `kube` instantiates it in every crate that names a kind, three times per kind:
 //! for responses, lists and watches. `api-decode` has one non-generic [`Decode::decode`] for each, and untyped code splits
-//! lists and watch streams into objects. Unlike `kube::Api`, it escapes names and namespaces.
+//! lists and watch streams into objects. Unlike `kube::Api`, it validates namespaces too.
 
 use std::any::TypeId;
 use std::fmt::Debug;
@@ -22,7 +22,7 @@ use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::path::{Collection, segment};
+use crate::path::{Collection, validate};
 use crate::pool::{self, Representation};
 use crate::undecodable::{self, Received};
 use crate::untyped::Untyped;
@@ -266,14 +266,14 @@ impl<K: Object> Api<K> {
 
     /// Gets an object.
     pub async fn get(&self, name: &str) -> Result<K> {
-        let request = self.collection.requests()?.get(&segment(name)?, &GetParams::default());
+        let request = self.collection.requests()?.get(validate(name)?, &GetParams::default());
         self.send(map_build_error(request)?).await
     }
 
     /// One object, if there is one of that name.
     pub async fn get_opt(&self, name: &str) -> Result<Option<K>> {
         // A reference may hold a name that no object can have. Its controller treats that like any other missing object.
-        if segment(name).is_err() {
+        if validate(name).is_err() {
             return Ok(None);
         }
 
@@ -319,7 +319,7 @@ impl<K: Object> Api<K> {
         K: Serialize,
     {
         let request =
-            self.collection.requests()?.replace(&segment(name)?, &PostParams::default(), encode(object)?);
+            self.collection.requests()?.replace(validate(name)?, &PostParams::default(), encode(object)?);
         self.send(map_build_error(request)?).await
     }
 
@@ -330,7 +330,7 @@ impl<K: Object> Api<K> {
     {
         let request = self.collection.requests()?.replace_subresource(
             "status",
-            &segment(name)?,
+            validate(name)?,
             &PostParams::default(),
             encode(object)?,
         );
@@ -340,7 +340,7 @@ impl<K: Object> Api<K> {
     /// Sends a merge patch without decoding the stored object.
     pub async fn merge(&self, name: &str, patch: serde_json::Value) -> Result<Written> {
         let request =
-            self.collection.requests()?.patch(&segment(name)?, &PatchParams::default(), &Patch::Merge(patch));
+            self.collection.requests()?.patch(validate(name)?, &PatchParams::default(), &Patch::Merge(patch));
         self.send(map_build_error(request)?).await
     }
 
@@ -358,7 +358,7 @@ impl<K: Object> Api<K> {
     where
         K: Serialize,
     {
-        let request = self.collection.requests()?.replace(&segment(name)?, parameters, encode(object)?);
+        let request = self.collection.requests()?.replace(validate(name)?, parameters, encode(object)?);
         self.send(map_build_error(request)?).await
     }
 
@@ -375,7 +375,7 @@ impl<K: Object> Api<K> {
     {
         let body = encode(object)?;
         let request =
-            self.collection.requests()?.replace_subresource(subresource, &segment(name)?, parameters, body);
+            self.collection.requests()?.replace_subresource(subresource, validate(name)?, parameters, body);
         self.send(map_build_error(request)?).await
     }
 
@@ -397,7 +397,7 @@ impl<K: Object> Api<K> {
     ) -> Result<T> {
         let body = encode(body)?;
         let request =
-            self.collection.requests()?.create_subresource(subresource, &segment(name)?, parameters, body);
+            self.collection.requests()?.create_subresource(subresource, validate(name)?, parameters, body);
         self.send(map_build_error(request)?).await
     }
 
@@ -408,7 +408,7 @@ impl<K: Object> Api<K> {
         parameters: &PatchParams,
         patch: &Patch<P>,
     ) -> Result<K> {
-        let request = self.collection.requests()?.patch(&segment(name)?, parameters, patch);
+        let request = self.collection.requests()?.patch(validate(name)?, parameters, patch);
         self.send(map_build_error(request)?).await
     }
 
@@ -420,13 +420,13 @@ impl<K: Object> Api<K> {
         patch: &Patch<P>,
     ) -> Result<K> {
         let request =
-            self.collection.requests()?.patch_subresource("status", &segment(name)?, parameters, patch);
+            self.collection.requests()?.patch_subresource("status", validate(name)?, parameters, patch);
         self.send(map_build_error(request)?).await
     }
 
     /// Deletes an object, or starts its graceful deletion.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        let request = self.collection.requests()?.delete(&segment(name)?, parameters);
+        let request = self.collection.requests()?.delete(validate(name)?, parameters);
         request_text(&self.client, map_build_error(request)?).await.map(drop)
     }
 }

@@ -203,7 +203,10 @@ mod tests {
 
     /// A CA, and a client certificate that it signed.
     fn authority(name: &str) -> (String, CertificateDer<'static>) {
-        let (key, own) = (KeyPair::generate().expect("a key"), KeyPair::generate().expect("a key"));
+        let (key, own) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
+        );
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("a certificate").pem();

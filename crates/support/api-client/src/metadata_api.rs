@@ -8,7 +8,7 @@ use kube::{Client, Error, Result};
 use serde_json::Value;
 
 use crate::api::{Decode, List, map_build_error};
-use crate::path::{Collection, segment};
+use crate::path::{Collection, validate};
 
 type Metadata = PartialObjectMeta<DynamicObject>;
 
@@ -30,7 +30,7 @@ impl MetadataApi {
 
     /// Gets the metadata of an object.
     pub async fn get_metadata(&self, name: &str) -> Result<Metadata> {
-        let request = self.collection.requests()?.get_metadata(&segment(name)?, &GetParams::default());
+        let request = self.collection.requests()?.get_metadata(validate(name)?, &GetParams::default());
         self.send(map_build_error(request)?).await
     }
 
@@ -47,13 +47,13 @@ impl MetadataApi {
         parameters: &PatchParams,
         patch: &Patch<Value>,
     ) -> Result<Metadata> {
-        let request = self.collection.requests()?.patch_metadata(&segment(name)?, parameters, patch);
+        let request = self.collection.requests()?.patch_metadata(validate(name)?, parameters, patch);
         self.send(map_build_error(request)?).await
     }
 
     /// Deletes an object.
     pub async fn delete(&self, name: &str, parameters: &DeleteParams) -> Result<()> {
-        let request = self.collection.requests()?.delete(&segment(name)?, parameters);
+        let request = self.collection.requests()?.delete(validate(name)?, parameters);
         self.send(map_build_error(request)?).await
     }
 

@@ -41,12 +41,15 @@ pub fn escape(text: &str) -> Cow<'_, str> {
 }
 
 /// Escapes a name or a namespace as one segment of a path.
-///
+pub fn segment(name: &str) -> Result<Cow<'_, str>, InvalidName> {
+    validate(name).map(escape)
+}
+
 /// Escaping is not enough for slashes and dots, because upstream's API server decodes a path before it splits it. Like
 /// client-go's `IsValidPathSegmentName`, this refuses such names.
-pub fn segment(name: &str) -> Result<Cow<'_, str>, InvalidName> {
+pub fn validate(name: &str) -> Result<&str, InvalidName> {
     let Some(problem) = find_problem(name) else {
-        return Ok(escape(name));
+        return Ok(name);
     };
     let quoted = &name[..name.floor_char_boundary(MAX_QUOTED_BYTES)];
     Err(InvalidName { name: quoted.to_owned(), problem })
@@ -104,7 +107,7 @@ impl Collection {
         Collection(collection(api_version, namespace, plural).map(Request::new))
     }
 
-    /// kube's request builder. It does not escape names, so pass each through [`segment`].
+    /// kube's request builder. It escapes names, so pass each only through [`validate`].
     pub(crate) fn requests(&self) -> Result<&Request, InvalidName> {
         self.0.as_ref().map_err(InvalidName::clone)
     }

@@ -93,7 +93,7 @@ impl Account {
             token => token?,
         };
 
-        let mut header = HeaderValue::try_from(format!("Bearer {token}"))
+        let mut header = HeaderValue::try_from(format!("Bearer {token}").into_bytes())
             .map_err(|error| kube::Error::Service(error.into()))?;
         header.set_sensitive(true);
         *cached = Some((header.clone(), started_at));

@@ -36,7 +36,7 @@ impl TokenFile {
             return Err(self.error("the token file is empty"));
         }
 
-        let mut header = HeaderValue::try_from(format!("Bearer {token}"))
+        let mut header = HeaderValue::try_from(format!("Bearer {token}").into_bytes())
             .map_err(|_| self.error("the token is not a valid header value"))?;
         header.set_sensitive(true);
         *cached = Some((header.clone(), Instant::now()));

@@ -131,7 +131,7 @@ pub fn impersonation_headers(user: &Value) -> Result<HeaderMap> {
 
 fn append_impersonation(headers: &mut HeaderMap, suffix: &str, value: &Value) -> Result<()> {
     let name: HeaderName = format!("impersonate-{suffix}").parse()?;
-    let Some(Ok(value)) = value.as_str().map(str::parse) else {
+    let Some(Ok(value)) = value.as_str().map(|text| http::HeaderValue::from_bytes(text.as_bytes())) else {
         bail!("the impersonated {suffix} is not a valid header value");
     };
     headers.try_append(name, value)?;

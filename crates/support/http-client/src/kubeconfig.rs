@@ -139,7 +139,7 @@ pub fn authorization_header(path: &Path, user: &Value) -> Result<Option<HeaderVa
         (None, None) => return Ok(None),
     };
 
-    let mut header = HeaderValue::from_str(&header)
+    let mut header = HeaderValue::from_bytes(header.as_bytes())
         .map_err(|_| anyhow!("the user's token is not a valid header value"))?;
     header.set_sensitive(true);
     Ok(Some(header))

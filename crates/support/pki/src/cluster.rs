@@ -423,7 +423,7 @@ fn load_or_generate_signing_key(tls: &Path, unsaved: &mut UnsavedFiles) -> Resul
     let key = match files::read(&path)? {
         Some(text) => issue::parse_private_key(&text, &path)?,
         None => {
-            let key = KeyPair::generate()?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
             unsaved.insert(path, key.serialize_pem());
             key
         }

@@ -244,7 +244,7 @@ impl CertificateIssuer<'_> {
 
     /// A self-signed CA with this common name.
     pub fn new_authority(&self, name: &str) -> Result<Credential, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = self.authority_params(name).self_signed(&key)?;
         Ok(Credential::of(&certificate, key))
     }
@@ -309,7 +309,7 @@ impl CertificateIssuer<'_> {
             params.subject_alt_names.push(parse_subject_alt_name(name)?);
         }
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
         let der = subject::replace(certificate.der(), &spec.name, &spec.groups, &authority.credential.key)?;

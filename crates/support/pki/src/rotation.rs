@@ -59,7 +59,7 @@ impl CertificateInfo {
 
 /// A new service account key, in PEM.
 pub fn new_signing_key() -> Result<String, PkiError> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 fn with_issuer<T>(

@@ -22,7 +22,9 @@ mod tests {
     fn a_certificate_may_have_no_expiry() {
         let mut params = CertificateParams::default();
         params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(86_399);
-        let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("a certificate");
+        let certificate = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+            .expect("a certificate");
 
         let info = CertificateInfo::of(certificate.der()).expect("it is well formed");
         assert_eq!(info.not_after.to_string(), "9999-12-30T22:00:00Z");

@@ -46,7 +46,7 @@ pub fn accept(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiEr
 
     // RFC 6455 requires SHA-1; it has no security role here.
     let digest = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, &[key, ACCEPT_GUID].concat());
-    HeaderValue::from_str(&STANDARD.encode(digest)).map_err(ApiError::internal)
+    HeaderValue::from_bytes(STANDARD.encode(digest).as_bytes()).map_err(ApiError::internal)
 }
 
 /// A frame, or a part of one, from the client.

@@ -47,7 +47,7 @@ impl NodeCredentials {
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         Ok((params.signed_by(&key, &self.0)?.pem(), key.serialize_pem()))
     }
 }
@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn a_certificate_names_its_node() {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, "test-ca");
         let both = params.self_signed(&key).unwrap().pem() + &key.serialize_pem();

@@ -27,7 +27,11 @@ fn pkcs10(name: &str, group: &str, alternatives: &[&str]) -> String {
             Err(_) => SanType::DnsName((*name).try_into().unwrap()),
         });
     }
-    params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap()
+    params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap()
+        .pem()
+        .unwrap()
 }
 
 fn csr(name: &str, group: &str, alternatives: &[&str]) -> ParsedCsr {
@@ -171,10 +175,10 @@ fn authority() -> (Authority, String) {
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.not_before = rcgen::date_time_ymd(2026, 1, 1);
     params.not_after = rcgen::date_time_ymd(2027, 6, 1);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.self_signed(&key).unwrap().pem();
     let authority = Authority::from_pem(&certificate, &key.serialize_pem(), Entropy::seeded(1)).unwrap();
-    let other = KeyPair::generate().unwrap().serialize_pem();
+    let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
     assert!(Authority::from_pem(&certificate, &other, Entropy::seeded(1)).is_err(), "another key");
     (authority, certificate)
 }
@@ -331,7 +335,11 @@ fn a_second_common_name_is_not_approved() {
     params.distinguished_name.push(DnType::CommonName, "skiff:node-network:a");
     params.distinguished_name.push(DnType::OrganizationName, "skiff:node-network");
     params.distinguished_name.push(DnType::CustomDnType(vec![2, 5, 4, 3]), "system:kube-controller-manager");
-    let text = params.serialize_request(&KeyPair::generate().unwrap()).unwrap().pem().unwrap();
+    let text = params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+        .unwrap()
+        .pem()
+        .unwrap();
     let request = request(API_CLIENT, &CLIENT, "system:node:a", json!({}));
     assert!(matches!(decide(&request, &parse(text.as_bytes()).unwrap(), None), Verdict::Conflict(_)));
 }

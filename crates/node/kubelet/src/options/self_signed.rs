@@ -37,7 +37,8 @@ fn generate(node: &str, addresses: &[IpAddr]) -> Result<(String, String)> {
     params.subject_alt_names.extend(addresses.iter().copied().map(SanType::IpAddress));
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
 
-    let key = KeyPair::generate().context("cannot generate a private key")?;
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("cannot generate a private key")?;
     let certificate =
         params.self_signed(&key).context("cannot generate a self-signed serving certificate")?;
     Ok((certificate.pem(), key.serialize_pem()))

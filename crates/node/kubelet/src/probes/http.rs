@@ -330,7 +330,7 @@ impl HttpTarget {
         let mut host = None;
         for (name, value) in &self.headers {
             if !name.eq_ignore_ascii_case("host") {
-                request = request.header(name, value);
+                request = request.header(name, value.as_bytes());
             } else if host.is_none() {
                 host = Some(value.clone());
             }
@@ -355,7 +355,7 @@ async fn send_http1(
         http_connection::handshake(Box::new(WriteFirst::new(stream)), builder).await?;
 
     let (request, host) = target.request();
-    let request = request.uri(&target.path).header("Host", host).body(Empty::<Bytes>::new());
+    let request = request.uri(&target.path).header("Host", host.into_bytes()).body(Empty::<Bytes>::new());
     let response = sender.send_request(request?);
     await_headers(response.boxed(), into_driver(driver)).await
 }
@@ -472,7 +472,7 @@ mod tests {
             stream.write_all(b"HTTP/1.1 500 Failed\r\nContent-Length: 0\r\n\r\n").await.expect("sent");
             String::from_utf8(request).expect("text")
         };
-        let headers = [("Authorization", "secret"), ("X-Kept", "kept")];
+        let headers = [("Authorization", "secret"), ("X-Kept", "kept, as is é")];
         let headers = headers.map(|(name, value)| serde_json::json!({"name": name, "value": value}));
         let get = serde_json::json!({"scheme": "HTTPS", "port": port, "httpHeaders": headers});
         let target = HttpTarget::of(
@@ -485,7 +485,7 @@ mod tests {
             async { send_hook_request(&target, Duration::MAX).await.expect("reached").expect("a note") };
         let (request, note) = tokio::join!(server, hook);
         assert!(note.ends_with("retry with HTTP succeeded"), "{note}");
-        assert!(request.contains("kept") && !request.contains("secret"), "{request}");
+        assert!(request.contains("kept, as is é") && !request.contains("secret"), "{request}");
     }
 
     #[tokio::test]

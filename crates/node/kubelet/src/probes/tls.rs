@@ -75,7 +75,9 @@ mod tests {
     #[tokio::test]
     async fn a_certificate_that_rustls_cannot_parse_is_accepted() {
         let provider = Arc::new(trust::crypto_provider());
-        let key = PrivatePkcs8KeyDer::from(rcgen::KeyPair::generate().expect("a key").serialize_der());
+        let key = PrivatePkcs8KeyDer::from(
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key").serialize_der(),
+        );
         let key = provider.key_provider.load_private_key(key.into()).expect("a usable key");
         let certified = CertifiedKey::new(vec![CertificateDer::from(vec![0x30, 0])], key);
         let server = rustls::ServerConfig::builder_with_provider(provider)

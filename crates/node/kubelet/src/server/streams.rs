@@ -341,7 +341,7 @@ fn forwarded_request(
         headers.remove(name);
     }
     headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    headers.insert(HOST, HeaderValue::from_str(authority.as_str())?);
+    headers.insert(HOST, HeaderValue::from_bytes(authority.as_str().as_bytes())?);
     Ok(forwarded)
 }
 

@@ -26,7 +26,7 @@ impl Authority {
     pub fn new() -> Self {
         let mut parameters = CertificateParams::new(Vec::new()).expect("parameters");
         parameters.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = parameters.self_signed(&key).expect("a certificate");
         Self { pem: certificate.pem(), issuer: Issuer::new(parameters, key) }
     }
@@ -46,7 +46,7 @@ impl Authority {
     fn issue(&self, name: &str) -> (String, String) {
         let mut parameters = CertificateParams::new(vec!["node-1".to_owned()]).expect("parameters");
         parameters.distinguished_name.push(DnType::CommonName, name);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let certificate = parameters.signed_by(&key, &self.issuer).expect("a certificate");
         (certificate.pem(), key.serialize_pem())
     }

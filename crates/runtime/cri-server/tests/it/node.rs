@@ -161,7 +161,9 @@ impl Node {
     /// Programs in `bin` of the test's directory come first in its `PATH`.
     pub async fn builtin_with(more_flags: &[&str]) -> Self {
         let root = prepare_root("builtin", "10.42.0.0/24");
-        let program = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples/runtime");
+        let test_binary = std::env::current_exe().unwrap();
+        let mut candidates = test_binary.ancestors().map(|directory| directory.join("examples/runtime"));
+        let program = candidates.find(|path| path.exists()).expect("`cargo build --examples` has been run");
         let flags = format!(
             "--root {0} --socket {0}/socket --cni-conf-dir {0}/cni --cni-bin-dir /usr/lib/cni",
             root.display()

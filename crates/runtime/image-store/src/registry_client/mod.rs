@@ -299,7 +299,7 @@ fn query_pair(name: &str, value: &str) -> String {
 }
 
 fn authorization_header(scheme: &str, secret: &str) -> Result<HeaderValue> {
-    let header = HeaderValue::try_from(format!("{scheme} {secret}"));
+    let header = HeaderValue::try_from(format!("{scheme} {secret}").into_bytes());
     let mut header = header.map_err(|_| Error::InvalidCredentials("a token contains a control character"))?;
     header.set_sensitive(true);
     Ok(header)

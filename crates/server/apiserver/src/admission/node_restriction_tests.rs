@@ -277,7 +277,9 @@ async fn a_node_requests_certificates_in_its_own_name_only() {
     for (name, allowed) in [("system:node:a", true), ("system:node:b", false)] {
         let mut params = rcgen::CertificateParams::default();
         params.distinguished_name.push(rcgen::DnType::CommonName, name);
-        let request = params.serialize_request(&rcgen::KeyPair::generate().expect("a key")).expect("a CSR");
+        let request = params
+            .serialize_request(&rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+            .expect("a CSR");
         let request = STANDARD.encode(request.pem().expect("PEM"));
         let spec = json!({"signerName": "kubernetes.io/kubelet-serving", "request": request});
         let kind = resource(

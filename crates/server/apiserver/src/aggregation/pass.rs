@@ -99,8 +99,10 @@ fn backend_request(
     let mut headers = headers::forward_request_headers(parts.headers, client_ip, parts.uri.path());
     headers.insert("x-forwarded-proto", HeaderValue::from_static("https"));
     if !headers.contains_key("audit-id") {
-        headers
-            .insert("audit-id", HeaderValue::from_str(&backends.entropy.uuid()).map_err(ApiError::internal)?);
+        headers.insert(
+            "audit-id",
+            HeaderValue::from_bytes(backends.entropy.uuid().as_bytes()).map_err(ApiError::internal)?,
+        );
     }
     // hyper would drop a GET's body of unknown length.
     if !body.is_end_stream() && body.size_hint().exact().is_none() && !headers.contains_key(CONTENT_LENGTH) {

@@ -123,7 +123,7 @@ impl RemoteApiService {
         let backend = self.backend.as_ref().map_err(Clone::clone)?;
         let headers = request.headers_mut();
         front_proxy::set_user_headers(&user, headers)?;
-        let host = HeaderValue::from_str(&backend.endpoint.server_name())?;
+        let host = HeaderValue::from_bytes(backend.endpoint.server_name().as_bytes())?;
         headers.insert("x-forwarded-host", host.clone());
         headers.insert(HOST, host);
 

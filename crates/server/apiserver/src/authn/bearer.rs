@@ -219,7 +219,8 @@ mod tests {
     #[test]
     fn websocket_subprotocols() {
         let token = |upgrade: &'static str, offered: &str| {
-            let offered = HeaderValue::from_str(&offered.replace('@', WEBSOCKET_TOKEN)).expect("a header");
+            let offered =
+                HeaderValue::from_bytes(offered.replace('@', WEBSOCKET_TOKEN).as_bytes()).expect("a header");
             let headers = [(UPGRADE, HeaderValue::from_static(upgrade)), (SEC_WEBSOCKET_PROTOCOL, offered)];
             websocket_token(&HeaderMap::from_iter(headers)).map_err(|error| error.code())
         };

@@ -103,7 +103,7 @@ pub(super) mod tests {
         params.extended_key_usages = vec![usage];
         params.not_before = date_time_ymd(2026, 1, 1);
         params.not_after = date_time_ymd(2027, 1, 1);
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         params.self_signed(&key).expect("a certificate").der().clone()
     }
 

@@ -152,7 +152,7 @@ pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
     let mut put = |name: &str, value: &str| {
         let bad = || ApiError::internal(format_args!("{name}: {value:?} is not a valid header value"));
         let name: HeaderName = name.parse().map_err(|_| bad())?;
-        headers.append(name, value.parse().map_err(|_| bad())?);
+        headers.append(name, http::HeaderValue::from_bytes(value.as_bytes()).map_err(|_| bad())?);
         Ok::<(), ApiError>(())
     };
 

@@ -184,7 +184,7 @@ mod tests {
         let mut params = CertificateParams::default();
         params.not_after = date_time_ymd(year, 1, 1);
         params
-            .self_signed(&KeyPair::generate().expect("a key"))
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
             .expect("a certificate")
             .pem()
             .replace('\r', "")

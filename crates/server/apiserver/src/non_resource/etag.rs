@@ -31,7 +31,7 @@ pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> R
     };
 
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media));
-    if let Ok(value) = HeaderValue::from_str(&tag) {
+    if let Ok(value) = HeaderValue::from_bytes(tag.as_bytes()) {
         response.headers_mut().insert(ETAG, value);
     }
     response

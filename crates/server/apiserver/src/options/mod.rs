@@ -411,7 +411,7 @@ mod tests {
     async fn both_cas_are_named_in_the_handshake_and_published_when_they_change() {
         let directory = tempfile::tempdir().expect("a directory");
         let issue = |name: &str| {
-            let key = rcgen::KeyPair::generate().expect("a key");
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
             let pem = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate").pem();
             let path = directory.path().join(name);
             std::fs::write(&path, format!("{pem}{}", key.serialize_pem())).expect("written");

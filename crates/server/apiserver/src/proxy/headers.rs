@@ -93,7 +93,7 @@ fn join_cookies(headers: &mut HeaderMap) {
 
 /// Sets a header, or takes it out if it cannot have that value.
 fn set_or_remove(headers: &mut HeaderMap, name: HeaderName, value: &str) {
-    match HeaderValue::from_str(value) {
+    match HeaderValue::from_bytes(value.as_bytes()) {
         Ok(value) => {
             headers.insert(name, value);
         }

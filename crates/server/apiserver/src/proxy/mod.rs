@@ -191,7 +191,7 @@ fn redirect_to_slash(parts: &Parts) -> Response<Body> {
     let query = parts.uri.query().map(|query| format!("?{query}")).unwrap_or_default();
     let mut response = Response::new(full(Bytes::new()));
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
-    if let Ok(location) = HeaderValue::from_str(&format!("{}/{query}", parts.uri.path())) {
+    if let Ok(location) = HeaderValue::from_bytes(format!("{}/{query}", parts.uri.path()).as_bytes()) {
         response.headers_mut().insert(LOCATION, location);
     }
     response
@@ -199,7 +199,7 @@ fn redirect_to_slash(parts: &Parts) -> Response<Body> {
 
 /// The host that the client requested.
 fn requested_host(parts: &Parts) -> Option<HeaderValue> {
-    let authority = || HeaderValue::from_str(parts.uri.authority()?.as_str()).ok();
+    let authority = || HeaderValue::from_bytes(parts.uri.authority()?.as_str().as_bytes()).ok();
     parts.headers.get(HOST).cloned().or_else(authority)
 }
 
@@ -223,7 +223,7 @@ fn backend_request(
         Target::Pod { to, .. } => to.address().to_string(),
         Target::Service { namespace, name, .. } => format!("{name}.{namespace}.svc"),
     };
-    let backend_host = HeaderValue::from_str(&backend_host).map_err(ApiError::internal)?;
+    let backend_host = HeaderValue::from_bytes(backend_host.as_bytes()).map_err(ApiError::internal)?;
     request.headers_mut().insert(HOST, host.cloned().unwrap_or(backend_host));
     Ok(request)
 }

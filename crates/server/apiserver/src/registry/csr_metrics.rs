@@ -81,7 +81,9 @@ mod tests {
         let mut params = CertificateParams::default();
         params.not_before = date_time_ymd(2026, 1, 1);
         params.not_after = date_time_ymd(2026, 1, 2);
-        let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("a certificate");
+        let certificate = params
+            .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+            .expect("a certificate");
 
         for (seconds, expected) in [(Some(85_000), Some(true)), (Some(600), Some(false)), (None, None)] {
             let pending =

@@ -69,7 +69,10 @@ impl Upgrade {
             _ => Encoding::Binary,
         };
 
-        let protocol = protocol.map(HeaderValue::from_str).transpose().map_err(ApiError::internal)?;
+        let protocol = protocol
+            .map(|name| HeaderValue::from_bytes(name.as_bytes()))
+            .transpose()
+            .map_err(ApiError::internal)?;
         let account = parts
             .extensions
             .remove::<Arc<ConnectionAccount>>()

@@ -14,7 +14,7 @@ use crate::fixture::Fixture;
 const PATH: &str = "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication";
 
 fn new_ca() -> String {
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     CertificateParams::default().self_signed(&key).expect("a certificate").pem()
 }
 

@@ -41,7 +41,7 @@ impl Authority {
     }
 
     fn with(mut params: CertificateParams) -> Authority {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let certificate = params.self_signed(&key).expect("a certificate").der().clone();
         Authority { issuer: Issuer::new(params, key), certificate }
@@ -49,7 +49,7 @@ impl Authority {
 
     /// A certificate for `NAME` or `COMMON_NAME/NAME`, and its key.
     pub fn sign(&self, name: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let (subject, name) = name.split_once('/').unwrap_or(("", name));
         let mut params = CertificateParams::new(vec![name.to_owned()]).expect("parameters");
         if !subject.is_empty() {
@@ -265,7 +265,7 @@ async fn an_open_connection_is_refused_once_its_ca_is_removed_or_has_expired() {
 #[tokio::test]
 async fn a_certificate_may_have_no_expiry() {
     let secured = Secured::start(Fixture::new().await, Config::default()).await;
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let mut params = CertificateParams::new(vec!["client".to_owned()]).expect("parameters");
     params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(86_399);
     let certificate = params.signed_by(&key, &secured.authority.issuer).expect("a certificate");

@@ -130,7 +130,9 @@ impl Connection {
         {
             parts.scheme = None;
             let host = authority.as_str().rsplit('@').next().unwrap_or_default();
-            request.headers_mut().insert(HOST, HeaderValue::from_str(host.trim_end_matches(":443"))?);
+            request
+                .headers_mut()
+                .insert(HOST, HeaderValue::from_bytes(host.trim_end_matches(":443").as_bytes())?);
         }
         *request.uri_mut() = Uri::from_parts(parts)?;
         Ok(())

@@ -341,7 +341,7 @@ impl ConnectionPool {
     }
 
     fn with_authorization(self, scheme: &str, token: &str) -> Result<Sender, ConnectError> {
-        let header = HeaderValue::try_from(format!("{scheme} {token}"));
+        let header = HeaderValue::try_from(format!("{scheme} {token}").into_bytes());
         let mut header = header.map_err(|error| ConnectError::Invalid("token", error.to_string()))?;
         header.set_sensitive(true);
         Ok(self.authorized_by(move || std::future::ready(Ok(header.clone()))))

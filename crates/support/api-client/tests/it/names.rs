@@ -44,15 +44,15 @@ async fn call_all(namespace: &str, name: &str) -> (usize, Vec<http::Uri>) {
 
 #[tokio::test]
 async fn a_name_stays_one_segment() {
-    for (name, escaped) in
-        [("a?watch=true&", "a%3Fwatch%3Dtrue%26"), ("#é \n", "%23%C3%A9%20%0A"), ("a:b.c-d", "a:b.c-d")]
-    {
+    for name in ["a?watch=true&", "#é \n", "a:b.c-d"] {
         let (succeeded, requested) = call_all(name, name).await;
 
         assert_eq!((succeeded, requested.len()), (14, 14), "{name}");
         for uri in requested {
             let path = uri.path().trim_end_matches("/status");
-            assert_eq!(path, format!("/api/v1/namespaces/{escaped}/configmaps/{escaped}"));
+            let decode = |segment| percent_encoding::percent_decode_str(segment).decode_utf8_lossy();
+            let segments: Vec<_> = path.split('/').map(decode).collect();
+            assert_eq!(segments, ["", "api", "v1", "namespaces", name, "configmaps", name]);
             assert_eq!(uri.query().unwrap_or_default(), "");
         }
     }

@@ -192,7 +192,7 @@ impl Client {
     fn add_headers(&self, request: &mut Request<Body>) {
         request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static("skiff"));
         // The pool would drop a default port, which a signature may cover.
-        if let Ok(host) = HeaderValue::from_str(host_and_port(request.uri())) {
+        if let Ok(host) = HeaderValue::from_bytes(host_and_port(request.uri()).as_bytes()) {
             request.headers_mut().entry(HOST).or_insert(host);
         }
         if let Some(credentials) = self.connector.proxy_authorization(request.uri()) {

@@ -164,7 +164,7 @@ fn send_blob(storage: &Storage, digest: &str, media_type: &str) -> Result<Respon
     let file = std::fs::File::open(storage.blob(digest)?)?;
     let response = response_with(StatusCode::OK)
         .header(CONTENT_LENGTH, file.metadata()?.len())
-        .header(CONTENT_TYPE, media_type)
+        .header(CONTENT_TYPE, media_type.as_bytes())
         .header(DIGEST_HEADER, digest);
 
     let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), READ_BUFFER_BYTES);

@@ -193,7 +193,10 @@ mod tests {
     fn requested(pairs: &[(&'static str, &'static str)]) -> Result<Option<Impersonation>, ApiError> {
         let mut headers = HeaderMap::new();
         for (name, value) in pairs {
-            headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).expect("a header"));
+            headers.append(
+                HeaderName::from_static(name),
+                HeaderValue::from_bytes(value.as_bytes()).expect("a header"),
+            );
         }
         Impersonation::from_headers(&headers)
     }

@@ -523,7 +523,7 @@ fn front_proxy(machine: &Machine, name: &str) -> Arc<Identity> {
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    let key = KeyPair::generate().expect("a key");
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let certificate = params.signed_by(&key, &issuer).expect("a certificate");
     let identity = Identity::default();
     identity.replace(certificate.pem().as_bytes(), key.serialize_pem().as_bytes()).expect("an identity");

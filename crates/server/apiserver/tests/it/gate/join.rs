@@ -96,7 +96,9 @@ fn request(name: &str, subject: (&str, &str), signer: &str) -> Value {
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.0);
     params.distinguished_name.push(DnType::OrganizationName, subject.1);
-    let pkcs10 = params.serialize_request(&KeyPair::generate().expect("a key")).expect("a request");
+    let pkcs10 = params
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+        .expect("a request");
     json!({
         "apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": name},
         "spec": {
@@ -220,7 +222,10 @@ async fn trust_bundles_need_the_attest_permission() {
     let cluster = Cluster::new().await;
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let anchor = params.self_signed(&KeyPair::generate().expect("a key")).expect("a certificate").pem();
+    let anchor = params
+        .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"))
+        .expect("a certificate")
+        .pem();
     let bundle = |name: &str, signer: &str| {
         json!({
             "apiVersion": "certificates.k8s.io/v1", "kind": "ClusterTrustBundle", "metadata": {"name": name},

@@ -84,7 +84,7 @@ impl Machine {
         let pki = &self.cluster.pki;
         let authority = KeyPair::from_pem(&pki.ca_key()).expect("a key");
         let issuer = Issuer::from_ca_cert_pem(pki.ca_certificate(), authority).expect("a CA");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut params = CertificateParams::default();
         params.distinguished_name = rcgen::DistinguishedName::new();
         params.distinguished_name.push(DnType::CommonName, name);

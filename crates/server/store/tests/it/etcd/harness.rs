@@ -196,14 +196,14 @@ fn free_ports(count: usize) -> Vec<u16> {
 /// Writes what members need, and returns the CA and a client's certificate and key.
 fn certificates(directory: &Path) -> (String, (String, String)) {
     let write = |name: &str, text: &str| std::fs::write(directory.join(name), text).expect("written");
-    let ca_key = KeyPair::generate().expect("a key");
+    let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let mut ca = CertificateParams::default();
     ca.distinguished_name.push(rcgen::DnType::CommonName, "etcd-ca");
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let ca_pem = ca.self_signed(&ca_key).expect("signed").pem();
     let issuer = Issuer::new(ca, ca_key);
     let issue = |names: Vec<String>, usages: Vec<ExtendedKeyUsagePurpose>| {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut params = CertificateParams::new(names).expect("names");
         params.extended_key_usages = usages;
         (params.signed_by(&key, &issuer).expect("signed").pem(), key.serialize_pem())

@@ -9,10 +9,9 @@ fn install(cluster: &Cluster, what: &str, rules: &[&str]) {
 
 /// The objects of an extension. The program runs from cargo's target directory, in an image that has a libc.
 pub fn extension_manifest(what: &str, rules: &[&str]) -> String {
-    // Cargo puts tests in `deps`, beside `examples`.
     let test_binary = std::env::current_exe().expect("the path of this test");
-    let program = test_binary.parent().expect("a directory").with_file_name("examples/extensions");
-    assert!(program.exists(), "{} is not there (cargo build --examples)", program.display());
+    let mut candidates = test_binary.ancestors().map(|directory| directory.join("examples/extensions"));
+    let program = candidates.find(|path| path.exists()).expect("`cargo build --examples` has been run");
     let program = program.display();
     let rules = rules.join(", ");
     format!(

@@ -10,9 +10,14 @@ fn main() {
         println!("cargo:rustc-link-arg=-Wl,--wrap={function}");
     }
 
-    let variable_equals = |name: &str, value: &str| var(name).is_ok_and(|found| found == value);
-    // Only where Rust itself links with lld, which knows how.
-    if !variable_equals("TARGET", "x86_64-unknown-linux-gnu") || !variable_equals("PROFILE", "release") {
+    let variable = |name: &str| var(name).unwrap_or_default();
+    if variable("CARGO_CFG_TARGET_FEATURE").contains("crt-static") {
+        println!("cargo:rerun-if-changed=unwind-tables.ld");
+        println!("cargo:rustc-link-arg-bins=-T{}/unwind-tables.ld", variable("CARGO_MANIFEST_DIR"));
+    }
+
+    // Rust links these targets with lld, which knows how.
+    if !variable("TARGET").ends_with("-unknown-linux-gnu") || variable("PROFILE") != "release" {
         return;
     }
     // One copy of functions that are the same: every component decodes the same kinds of objects, and each crate brings its

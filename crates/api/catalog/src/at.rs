@@ -4,8 +4,11 @@
 //! for an error. A value of the wrong type reads as absent, since types are checked during decoding.
 
 use api_machinery::field::{ErrorKind, Errors, FieldError, Path};
+use api_machinery::meta;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
+
+pub(crate) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 #[derive(Clone, Copy)]
 enum Step<'p> {
@@ -34,9 +37,17 @@ impl<'p, 'v> At<'p, 'v> {
         At { parent: None, step: Step::Field(name), value: Some(value).filter(|value| !value.is_null()) }
     }
 
-    /// The value at which the path begins.
-    pub fn root_value(&self) -> Option<&'v Value> {
-        self.parent.map_or(self.value, At::root_value)
+    /// Whether the object at which the path begins is made from a template or a static pod's manifest. That may have been stored
+    /// before a rule existed, and must still yield its objects.
+    pub fn is_in_derived_object(&self) -> bool {
+        if let Some(parent) = self.parent {
+            return parent.is_in_derived_object();
+        }
+
+        self.value.is_some_and(|object| {
+            meta::controller(object).is_some()
+                || object["metadata"]["annotations"].get(MIRROR_ANNOTATION).is_some()
+        })
     }
 
     /// A field of this object; JSON null counts as absent.

@@ -72,6 +72,8 @@ fn validate_expression(at: &At, errors: &mut Errors) {
         Ok(program) if program.estimated_cost().max > PER_CALL_LIMIT => {
             at.forbidden(errors, "too complex, exceeds cost limit");
         }
+        // Stored data: a template may have a pattern that Go refuses.
+        Ok(_) if at.is_in_derived_object() => {}
         Ok(program) => program.check_instantiation(&Path::new(&at.path()), errors),
     }
 }

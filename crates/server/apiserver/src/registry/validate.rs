@@ -2,7 +2,7 @@
 //!
 //! Types were checked when the object was decoded.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use api_catalog::empty_fields;
 use api_machinery::empty_fields::EmptyFields;
@@ -264,16 +264,44 @@ fn violations(validate: impl Fn(&Value, &mut Errors), object: &Value) -> Vec<Fie
 ///
 /// Stored data: an object that a rule refuses stays updatable, as long as it gets no worse.
 fn new_violations(validate: impl Fn(&Value, &mut Errors), new: &Value, old: &Value) -> Vec<FieldError> {
-    without_known(violations(&validate, new), || violations(&validate, old))
+    without_known(violations(&validate, new), || {
+        if meta::controller(old).is_none() || meta::controller(new).is_some() {
+            return violations(&validate, old);
+        }
+
+        // Some rules spare an object with a controller, which must still be able to release it.
+        let mut released = old.clone();
+        meta::metadata_mut(&mut released).remove("ownerReferences");
+        violations(&validate, &released)
+    })
 }
 
+/// Each known error excuses one: the same, or else one at another position of its list.
 fn without_known(mut errors: Vec<FieldError>, known: impl FnOnce() -> Vec<FieldError>) -> Vec<FieldError> {
-    if !errors.is_empty() {
-        let known: BTreeSet<String> = known().iter().map(FieldError::to_string).collect_btree();
+    if errors.is_empty() {
+        return errors;
+    }
+
+    let mut known = known();
+    for describe in [FieldError::to_string, describe_without_indices] {
+        let mut unused: BTreeMap<String, Vec<FieldError>> = BTreeMap::new();
+        for error in known {
+            unused.entry(describe(&error)).or_default().push(error);
+        }
+
         // Errors that were too many to collect may be new ones.
-        errors.retain(|error| error.is_omission() || !known.contains(&error.to_string()));
+        errors.retain(|error| {
+            error.is_omission() || unused.get_mut(&describe(error)).and_then(Vec::pop).is_none()
+        });
+        known = unused.into_values().flatten().collect();
     }
     errors
+}
+
+fn describe_without_indices(error: &FieldError) -> String {
+    let is_index = |part: &&str| part.parse::<usize>().is_ok();
+    let parts: Vec<&str> = error.field.split(['[', ']']).filter(|part| !is_index(part)).collect();
+    format!("{}: {}", parts.join("/"), error.body())
 }
 
 /// Whether an update of an object that is being deleted changes nothing but its finalizers.

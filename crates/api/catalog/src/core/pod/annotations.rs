@@ -8,7 +8,7 @@ use crate::at::At;
 use crate::check::embedded_json;
 use crate::fill::at_mut;
 
-pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
+pub(super) const MIRROR: &str = crate::at::MIRROR_ANNOTATION;
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 
 /// These held the init containers before they became a field.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use api_machinery::field::Errors;
-use api_machinery::{meta, names};
+use api_machinery::names;
 use serde_json::Value;
 
 use super::downward_api::{ENV_FIELDS, validate_field_ref, validate_resource_ref};
@@ -112,8 +112,8 @@ fn validate_init_container(container: &At, spec: &At, errors: &mut Errors) {
         }
     }
 
-    // Stored data: controllers copy these settings from stored templates, whose pods must still be created.
-    if spec.root_value().and_then(meta::controller).is_none() {
+    // Stored data: a template or a manifest may have these settings.
+    if !spec.is_in_derived_object() {
         validate_init_restarts(container, errors);
     }
 }

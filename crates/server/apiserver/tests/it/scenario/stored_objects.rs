@@ -202,7 +202,47 @@ async fn a_pod_keeps_the_restarts_of_its_init_container_and_controllers_create_m
         spoil(&mut pod);
         pod["metadata"]["ownerReferences"] = json!([{"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": "r", "uid": "1", "controller": true}]);
         fixture.must("POST", PODS, Some(&pod)).await;
+        let release = json!({"metadata": {"ownerReferences": null}});
+        assert_code(merge(&fixture, &format!("{PODS}/p"), release).await, 200);
+
+        pod["metadata"] = json!({"name": "static", "annotations": {"kubernetes.io/config.mirror": "1"}});
+        pod["spec"]["nodeName"] = json!("n");
+        fixture.must("POST", PODS, Some(&pod)).await;
     }
+}
+
+#[tokio::test]
+async fn a_tolerated_entry_may_move_in_its_list_but_not_multiply() {
+    const TEMPLATES: &str = "/api/v1/namespaces/default/podtemplates";
+    let fixture = Fixture::new().await;
+    let policy = json!([{"resourceName": "cpu", "restartPolicy": "RestartContainer"}]);
+    let template = json!({"metadata": {"name": "t"}, "template": {"spec": {
+        "containers": [{"name": "c", "image": "i"}], "initContainers": [{"name": "i", "image": "i"}]}}});
+    let spoil =
+        |stored: &mut Value| stored["template"]["spec"]["initContainers"][0]["resizePolicy"] = policy.clone();
+    put(&fixture, "podtemplates/default/t", refused(&fixture, TEMPLATES, template, spoil).await).await;
+
+    let path = format!("{TEMPLATES}/t");
+    let first = "/template/spec/initContainers/0";
+    assert_code(add(&fixture, &path, first, json!({"name": "valid", "image": "i"})).await, 200);
+    assert_code(
+        add(&fixture, &path, first, json!({"name": "more", "image": "i", "resizePolicy": policy})).await,
+        422,
+    );
+}
+
+#[tokio::test]
+async fn a_template_with_a_pattern_that_go_refuses_still_yields_resource_claims() {
+    const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    let fixture = Fixture::new().await;
+    let selectors = json!([{"cel": {"expression": "device.driver.matches('^.{1,1024}$')"}}]);
+    let request = json!({"name": "r", "exactly": {"deviceClassName": "gpu", "selectors": selectors}});
+    let mut claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": [request]}}});
+    assert_code(fixture.send("POST", CLAIMS, Some(&claim)).await, 422);
+
+    claim["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "1", "controller": true}]);
+    fixture.must("POST", CLAIMS, Some(&claim)).await;
 }
 
 #[tokio::test]

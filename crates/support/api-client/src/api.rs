@@ -530,6 +530,15 @@ mod tests {
     }
 
     #[test]
+    fn a_stored_object_with_serde_jsons_reserved_key_does_not_fail_the_list() {
+        let key = api_machinery::untrusted_json::RESERVED_KEY;
+        let text = format!(r#"{{"items":[{{"metadata":{{"name":"a"}},"data":{{"{key}":"v"}}}}]}}"#);
+
+        let list = List::<ConfigMap>::decode(&text).expect("a list");
+        assert_eq!(list.items[0].data.as_ref().expect("data")[key], "v");
+    }
+
+    #[test]
     fn an_item_that_is_something_else_fails_the_list() {
         let text = r#"{"metadata":{},"items":[{"metadata":{"name":"a"},"data":7}]}"#;
         assert!(List::<ConfigMap>::decode(text).is_err());

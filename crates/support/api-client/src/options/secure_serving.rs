@@ -152,9 +152,12 @@ impl SecureServing {
 
 /// A self-signed certificate and its key, in PEM.
 fn self_signed_certificate(name: &str) -> Result<(Vec<u8>, Vec<u8>)> {
-    let generated = rcgen::generate_simple_self_signed(vec![name.to_owned(), "localhost".to_owned()])
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .context("cannot generate a private key")?;
+    let certificate = rcgen::CertificateParams::new([name.to_owned(), "localhost".to_owned()])
+        .and_then(|parameters| parameters.self_signed(&key))
         .context("cannot generate a self-signed serving certificate")?;
-    Ok((generated.cert.pem().into_bytes(), generated.signing_key.serialize_pem().into_bytes()))
+    Ok((certificate.pem().into_bytes(), key.serialize_pem().into_bytes()))
 }
 
 fn leader_metrics(name: &'static str, is_leader: bool) -> String {

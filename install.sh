@@ -149,6 +149,10 @@ fetch_binary() {
 }
 
 install_binary() {
+  if [ -n "$installed" ] && [ "$bin_dir" = /usr/local/bin ]; then
+    "$work/skiff" service check-upgrade || fail "nothing was installed"
+  fi
+
   # A rename also replaces a binary that is running.
   mv -fT "$work/skiff" "$bin_dir/skiff"
   printf 'installed %s as %s\n' "$version" "$bin_dir/skiff"
@@ -171,7 +175,6 @@ install_service() { # install_service FLAG...
   elif [ -d /run/systemd/system ]; then
     "$work/skiff" upgrade
   else
-    "$work/skiff" service check-upgrade || fail "nothing was installed"
     install_binary
     echo "systemd is not running, so restart Skiff yourself"
   fi

@@ -52,7 +52,7 @@ if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
 fi
 
 if { runs_package server || runs_package agent; } && ! /usr/bin/skiff service check-upgrade; then
-  echo "skiff: the service was not restarted. Upgrade that machine, and then run: dnf reinstall skiff" >&2
+  echo "skiff: the service was not restarted. Remove the cause ('skiff install' changes its flags), and then run: dnf reinstall skiff" >&2
   exit 1
 fi
 if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then

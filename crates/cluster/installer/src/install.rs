@@ -55,7 +55,9 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let variables = environment::service_variables(&origin.environment)?;
 
     if flags.root == Path::new("/") {
-        versions::check_replacement(parse).await.context("nothing was installed")?;
+        versions::check_replacement(parse, versions::ServiceFlags::Replaced)
+            .await
+            .context("nothing was installed")?;
     }
 
     let binary = flags.root.join(BINARY);

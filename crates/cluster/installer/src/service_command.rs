@@ -60,7 +60,9 @@ pub async fn run(
             }
             units::refresh_installed().await
         }
-        ServiceCommand::CheckUpgrade => versions::check_replacement(parse).await,
+        ServiceCommand::CheckUpgrade => {
+            versions::check_replacement(parse, versions::ServiceFlags::Kept).await
+        }
         ServiceCommand::Shutdown { directory } => shut_down(&directory).await,
         ServiceCommand::Upgrade { role, digest, timeout } => tokio::select! {
             outcome = upgrade::run_staged(role, digest, timeout, parse) => outcome,

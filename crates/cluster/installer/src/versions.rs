@@ -89,8 +89,15 @@ impl Peers {
     }
 }
 
+/// What becomes of the flags of a service whose binary is replaced.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServiceFlags {
+    Kept,
+    Replaced,
+}
+
 /// Allows this binary to take over the installed service without `skiff upgrade`: by `skiff install`, install.sh or a package.
-pub(crate) async fn check_replacement(parse: ParseService) -> Result<()> {
+pub(crate) async fn check_replacement(parse: ParseService, flags: ServiceFlags) -> Result<()> {
     for role in ROLES {
         let Some(binary) = installed_binary(role)? else { continue };
         let Some(installed) = version_if_it_runs(&binary).await else { continue };
@@ -103,8 +110,17 @@ pub(crate) async fn check_replacement(parse: ParseService) -> Result<()> {
             continue;
         }
 
+        let service = process.read_flags(parse);
+        if flags == ServiceFlags::Kept
+            && let Err(error) = service
+        {
+            return Err(
+                error.context(format!("{VERSION} would not start with the settings of the running {role}"))
+            );
+        }
+
         let reading = async {
-            let service = process.read_flags(parse)?;
+            let service = service?;
             Peers::read(role, connect(service.server.as_deref(), &service.data_dir)?).await
         };
         match reading.await {
@@ -119,14 +135,18 @@ pub(crate) async fn check_replacement(parse: ParseService) -> Result<()> {
     Ok(())
 }
 
+/// Whether an upgrade has installed this binary, and goes back to the old one if it does not start.
+pub fn is_on_trial(role: &str) -> bool {
+    crate::service::is_installed_binary() && Trial::of(role).is_open()
+}
+
 /// Refuses the trial in which `skiff upgrade --binary` of a much older release has put this binary. That then goes back by itself.
 pub async fn check_trial(role: &str) -> Result<()> {
-    let trial = Trial::of(role);
-    if !crate::service::is_installed_binary() || !trial.is_open() {
+    if !is_on_trial(role) {
         return Ok(());
     }
 
-    let Some(old) = version_if_it_runs(&trial.fallback).await else { return Ok(()) };
+    let Some(old) = version_if_it_runs(&Trial::of(role).fallback).await else { return Ok(()) };
     release::check_adjacent(&old, VERSION).with_context(|| format!("cannot upgrade from {old} to {VERSION}"))
 }
 

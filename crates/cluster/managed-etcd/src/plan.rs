@@ -71,7 +71,7 @@ pub fn decide_start(situation: StartInputs) -> Result<StartMode, &'static str> {
         Some(Phase::Member) => Ok(StartMode::Resume),
         Some(Phase::Learner) => Ok(StartMode::FinishJoin),
         _ if has_server_url && situation.has_embedded_store && !used_etcd => Err(
-            "--server: this data directory has a cluster of its own, which cannot be merged into another; use an empty \
+            "--server or SKIFF_URL: this data directory has a cluster of its own, which cannot be merged into another; use an empty \
              --data-dir, or --cluster-init to let other servers join this one",
         ),
         _ if has_server_url => Ok(StartMode::Join),

@@ -406,11 +406,16 @@ impl HighAvailability {
         Ok(Learner { files: &self.files, name, record, tls })
     }
 
+    /// Whether this start adds the server to a cluster.
+    pub fn is_joining(&self) -> bool {
+        matches!(self.start, StartMode::Join | StartMode::FinishJoin)
+    }
+
     /// Passes on the outcome of starting the API server. If it failed right after a join, the member leaves again, so that the
     /// quorum does not depend on a machine whose server never ran.
     pub async fn withdraw_on_failure<T>(&self, outcome: Result<T>) -> Result<T> {
         if outcome.is_err()
-            && matches!(self.start, StartMode::Join | StartMode::FinishJoin)
+            && self.is_joining()
             && let Some(member) = &self.member
         {
             self.learner(&member.name, &member.record)?.withdraw().await;

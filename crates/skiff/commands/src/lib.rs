@@ -27,6 +27,7 @@ mod logging;
 mod migrations;
 mod node_name;
 mod node_process;
+mod node_releases;
 mod node_token;
 mod panic_check;
 mod policy_enforcement;
@@ -52,6 +53,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use cli::Command;
+use installer::service_command::ServiceCommand;
 use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
@@ -258,6 +260,10 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::CheckConfig(flags) => checks::run(flags).await,
         Command::Install(flags) => installer::install::run(flags, validation::parse_new_service).await,
         Command::Upgrade(flags) => upgrade::run(*flags, cli::parse_service, shutdown).await,
+        Command::Service(command @ ServiceCommand::CheckUpgrade) => {
+            installer::service_command::run(command, validation::parse_kept_service, shutdown.cancelled())
+                .await
+        }
         Command::Service(command) => {
             installer::service_command::run(command, cli::parse_service, shutdown.cancelled()).await
         }

@@ -39,8 +39,8 @@ use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
 use crate::{
-    control_plane_vip, load_balancers, local_storage, migrations, node_process, node_token, runtime_classes,
-    stored_version,
+    control_plane_vip, load_balancers, local_storage, migrations, node_process, node_releases, node_token,
+    runtime_classes, stored_version,
 };
 
 /// Runs until shutdown, or until a control plane component fails.
@@ -70,7 +70,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
 
     let (server, datastore, certificates) =
-        ha.withdraw_on_failure(plan.open(&flags, &mut lock).await).await?;
+        ha.withdraw_on_failure(open_checked(&plan, &flags, &mut lock, &ha).await).await?;
     let token = ha.token_acceptor()?;
     token.accept(&certificates.pki)?;
     let pki = &certificates.pki;
@@ -209,6 +209,20 @@ async fn start_agent(
         .spawn_boxed(AgentProcess::new(flags, Some(connection)).supervise(reports, context.shutdown.clone()));
     components.spawn_boxed(node.registration.clone().apply(context, node.name()?, Writer::Server));
     Ok(())
+}
+
+/// Opens the store and the API server, and checks the nodes' releases if a failure undoes this start.
+async fn open_checked(
+    plan: &ServerConfig,
+    flags: &ServerFlags,
+    lock: &mut RoleLock,
+    ha: &HighAvailability,
+) -> Result<(Arc<ApiServer>, Datastore, ServerCertificates)> {
+    let (server, datastore, certificates) = plan.open(flags, lock).await?;
+    if ha.is_joining() || installer::versions::is_on_trial("server") {
+        node_releases::check(server.client(apiserver::loopback::identity())).await?;
+    }
+    Ok((server, datastore, certificates))
 }
 
 /// The cluster's own names and addresses, as entries of `NO_PROXY`, which k3s extends likewise. A webhook's URL or an S3 endpoint may

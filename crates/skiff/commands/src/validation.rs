@@ -65,6 +65,18 @@ pub fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service>
     Ok(service)
 }
 
+/// Parses the command line of a running service, and refuses one with which this release would not start.
+pub fn parse_kept_service(command: &[String], origin: &Origin) -> Result<Service> {
+    let service = parse_service(command, origin)?;
+    let command = Flags::try_parse_from(service.line.words())?.command;
+    check_components(&command).map_err(|error| service.line.locate(error))?;
+
+    if let Command::Server(flags) = &command {
+        managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir)?;
+    }
+    Ok(service)
+}
+
 fn warn_of_host_changes(command: &Command) {
     let setup = match command {
         Command::Server(flags) => flags.setup(),

@@ -3,7 +3,7 @@
 use api_machinery::VERSION;
 use api_machinery::release::Release;
 
-use crate::harness::machine::{Cluster, Form, binary};
+use crate::harness::machine::{Cluster, Form, binary, until};
 use crate::setup::system::use_private_directories;
 
 /// Installs the binary under test, and returns a script that reports a release two before it, and the way from there.
@@ -48,4 +48,39 @@ fn the_trial_of_its_own_upgrade_fails() {
         assert!(refusal.contains(&way), "{command}: {refusal}");
     }
     assert_eq!(list_data(), before);
+}
+
+#[test]
+fn a_server_on_trial_does_not_start_beside_its_node() {
+    let cluster = Cluster::machine("old-release-node", Form::Server);
+    install(&cluster);
+    let server = format!("/usr/local/bin/skiff {} --disable-agent", cluster.server_arguments());
+    cluster.start_program("server.log", &format!("exec setsid {server}"));
+    cluster.wait_for_server();
+    cluster.apply("{apiVersion: v1, kind: Node, metadata: {name: old}, status: {nodeInfo: {kubeletVersion: v1.37.1+skiff-0.1.0}}}");
+    cluster.kill_nine("^/usr/local/bin/skiff server");
+
+    cluster.inside("ln /usr/local/bin/skiff /usr/local/bin/skiff.fallback");
+    let refusal = cluster.try_inside(&format!("timeout 60 {server}")).expect_err("an old node");
+    assert!(refusal.contains("node old must be upgraded"), "{refusal}");
+}
+
+#[test]
+fn a_package_does_not_restart_a_service_into_refused_flags() {
+    let cluster = Cluster::machine("old-release-flags", Form::Server);
+    install(&cluster);
+
+    // A process of another file, with a gate that an earlier release accepted.
+    std::fs::write(cluster.state().join("server"), "sleep 600; exit").expect("a script");
+    let command =
+        "exec -a /usr/local/bin/skiff bash server --kube-apiserver-arg feature-gates=SidecarContainers=true";
+    cluster.start_program(
+        "server.log",
+        &format!("cd {}; exec setsid bash -c '{command}'", cluster.state().display()),
+    );
+    until(30, "the stand-in runs", || cluster.try_inside("pgrep -f '^/usr/local/bin/skiff server'").is_ok());
+
+    let refusal =
+        cluster.try_inside("/usr/local/bin/skiff service check-upgrade").expect_err("a removed gate");
+    assert!(refusal.contains("would not start") && refusal.contains("SidecarContainers"), "{refusal}");
 }

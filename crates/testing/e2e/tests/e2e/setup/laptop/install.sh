@@ -51,6 +51,7 @@ grep '^ExecStart="/usr/local/bin/skiff" "agent"' /etc/systemd/system/skiff-agent
 refuses "has the agent installed" sh install.sh server
 printf '#!/bin/sh\necho skiff v1.37.1+skiff-0.1.0\n' | install /dev/stdin /usr/local/bin/skiff
 refuses "Skiff 0.1 is too old" sh install.sh
+refuses "Skiff 0.1 is too old" sh install.sh binary
 says skiff-0.1.0 /usr/local/bin/skiff
 rm /etc/systemd/system/skiff-agent.service* /usr/local/bin/skiff
 

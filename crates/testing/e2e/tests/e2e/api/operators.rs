@@ -234,6 +234,8 @@ fn knows_the_caller(cluster: &Cluster) {
 
 fn reports_what_happens(cluster: &Cluster) {
     let seen = cluster.state().join("notes.txt");
+    // The background command may open it only after the first look.
+    std::fs::write(&seen, "").expect("a file");
     let seen = seen.display();
     let kubeconfig = cluster.kubeconfig();
     cluster.inside(&format!(

@@ -15,6 +15,7 @@ pub mod entropy;
 pub mod field;
 pub mod go_regexp;
 pub mod go_time;
+pub mod last_known;
 pub mod literal_json;
 pub mod meta;
 pub mod names;

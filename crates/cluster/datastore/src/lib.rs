@@ -61,7 +61,7 @@ pub struct DatastoreFlags {
     /// Where these settings come from.
     #[arg(skip)]
     pub origin: Origin,
-    /// While etcd has no quorum, serve people's reads from the last known state, with a warning
+    /// While etcd has no quorum, let administrators ask for the last known state
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub stale_reads_without_quorum: bool,
 }

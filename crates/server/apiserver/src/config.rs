@@ -72,7 +72,7 @@ pub struct Config {
     pub shared_store: bool,
     /// Whether scheduler and controllers run in this process, which ends when one of them does.
     pub runs_components: bool,
-    /// Whether people's consistent reads fall back to the last known state, with a warning, while the store has no quorum.
+    /// Whether administrators can ask for the last known state while the store has no quorum.
     pub stale_reads_without_quorum: bool,
     /// The value of `--etcd-prefix`, for the code that opens the store.
     pub etcd_prefix: Option<String>,

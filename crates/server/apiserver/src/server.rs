@@ -80,7 +80,7 @@ impl ApiServer {
         let telemetry = telemetry.map_err(|error| StartError::Audit(format!("{error:#}")))?;
 
         let catalog = Catalog::new(catalog.all().chain(&config.beta_resources).cloned());
-        let cache = Cache::load(store.clone(), catalog, config.stale_reads_without_quorum).await?;
+        let cache = Cache::load(store.clone(), catalog).await?;
         let routes = Arc::new(Routes::new(
             config.egress,
             Some(config.service_cidr),
@@ -299,6 +299,7 @@ fn build_registry(
         history: config.history.clone(),
         history_turns: FairTurns::new("queries of the history", crate::history::QUEUE_CAPACITY),
         min_watch_seconds: config.min_watch_seconds,
+        allows_stale_reads: config.stale_reads_without_quorum,
         clock,
         entropy,
     }

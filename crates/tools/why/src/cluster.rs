@@ -109,6 +109,16 @@ pub fn is_store_down(problems: &[Explanation]) -> bool {
     problems.iter().flat_map(|problem| &problem.causes).any(|cause| cause.what.starts_with(STORE_CHECK))
 }
 
+/// Whether the store's check fails in the text of `/healthz?verbose`.
+pub fn reports_store_down(report: &str) -> bool {
+    report.lines().filter_map(|line| line.strip_prefix("[-]")).any(|failure| failure.starts_with(STORE_CHECK))
+}
+
+/// Explains a problem of the API server.
+pub fn of_api_server(cause: Cause) -> Option<Explanation> {
+    explanation("ComponentStatus", "kube-apiserver", vec![cause])
+}
+
 fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation> {
     if causes.is_empty() {
         return None;

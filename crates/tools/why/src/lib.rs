@@ -54,6 +54,7 @@ mod images;
 mod ingresses;
 mod jobs;
 mod kubeconfig;
+mod last_known;
 mod local_volumes;
 mod log_causes;
 mod log_lines;
@@ -99,6 +100,7 @@ mod workloads;
 
 pub use advice::Advice;
 pub use cause_kind::CauseKind;
+pub use cluster::reports_store_down;
 pub use dependencies::AddressOrigin;
 pub use evidence::Evidence;
 pub use explanation::{Cause, Explanation, Severity};
@@ -107,6 +109,7 @@ pub use ingresses::{
     matches_host,
 };
 pub use kubeconfig::{KubeconfigFlags, Session};
+pub use last_known::LastKnownReader;
 pub use metering::decoded_size;
 pub use policy_path::stable_labels;
 pub use query::{ObjectQuery, explain_object, explain_problems, explain_unhealthy};

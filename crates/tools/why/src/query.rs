@@ -12,6 +12,7 @@ use small_code::{CollectBTree, StableSort};
 
 use crate::explanation::{Cause, Explanation};
 use crate::follow::Follower;
+use crate::last_known::LastKnownReader;
 use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_collections};
 use crate::requests::{self, Error};
@@ -115,7 +116,8 @@ async fn read_and_explain(
     namespace: &str,
     query: &ObjectQuery,
 ) -> Result<Explanation, Error> {
-    let client = &metered(client, MAX_COMMAND_BYTES);
+    let source = LastKnownReader::new(client);
+    let client = &metered(&source.client, MAX_COMMAND_BYTES);
     let object = read_object(client, namespace, query).await?;
 
     let mut follower = Follower::new(client);
@@ -147,6 +149,8 @@ async fn read_and_explain(
             Err(error) => explanation.unseen.push(Unseen::failed("its objects", &error)),
         }
     }
+
+    explanation.add_causes(source.staleness());
     Ok(explanation)
 }
 
@@ -166,11 +170,18 @@ async fn list_unhealthy(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<Vec<(String, Explanation)>, Error> {
-    let client = &metered(client, MAX_COMMAND_BYTES);
+    let source = LastKnownReader::new(client);
+    let client = &metered(&source.client, MAX_COMMAND_BYTES);
     let (mut found, mut unseen) = find_unhealthy(client, namespace).await?;
     if namespace.is_none() {
         add_cluster_problems(&mut found, cluster::problems(client, &mut unseen).await);
     }
+    if let Some(stale) = source.staleness().and_then(cluster::of_api_server) {
+        // A list of one namespace drops what is not in it.
+        let namespace = namespace.unwrap_or_default().to_owned();
+        add_cluster_problems(&mut found, vec![Explanation { namespace, ..stale }]);
+    }
+
     found.retain(Explanation::has_problem);
     Ok(found.into_iter().map(|explanation| (explanation.namespace.clone(), explanation)).collect())
 }
@@ -198,9 +209,10 @@ pub(crate) async fn explain_problems_and_notes(
     client: &Client,
     namespace: Option<&str>,
 ) -> Result<Problems, Error> {
-    let client = &metered(client, MAX_COMMAND_BYTES);
+    let source = LastKnownReader::new(client);
+    let client = &metered(&source.client, MAX_COMMAND_BYTES);
     let mut unseen = Vec::new();
-    let problems = cluster::problems(client, &mut unseen).await;
+    let mut problems = cluster::problems(client, &mut unseen).await;
 
     let mut found = Vec::new();
     if cluster::is_store_down(&problems) {
@@ -211,6 +223,8 @@ pub(crate) async fn explain_problems_and_notes(
         unseen.extend(also_unseen);
     }
 
+    // The quorum may have been lost after the health checks were read.
+    problems.extend(source.staleness().and_then(cluster::of_api_server));
     add_cluster_problems(&mut found, problems);
     Ok((found, unseen))
 }

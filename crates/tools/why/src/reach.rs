@@ -9,6 +9,7 @@ use crate::addresses::Address;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Explanation, Reference};
 use crate::follow::Follower;
+use crate::last_known::LastKnownReader;
 use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::{ObjectQuery, read_object};
 use crate::requests::Error;
@@ -97,7 +98,8 @@ pub async fn explain_connection(
     source: &ObjectQuery,
     to: &str,
 ) -> Result<Explanation, Error> {
-    let client = &metered(client, MAX_COMMAND_BYTES);
+    let reader = LastKnownReader::new(client);
+    let client = &metered(&reader.client, MAX_COMMAND_BYTES);
     let source = require_pods(read_object(client, namespace, source).await?)?;
     let target = Target::read(client, namespace, to).await?;
 
@@ -117,19 +119,21 @@ pub async fn explain_connection(
     let mut explanation =
         follower.complete(Explanation { causes, unseen, ..Explanation::about(&source) }).await;
 
+    let staleness = reader.staleness();
     let verdict = if explanation.causes.iter().any(|cause| cause.is_problem() && !cause.is_guess) {
         "cannot reach"
     } else if explanation.has_problem() {
         "probably cannot reach"
     } else if !explanation.causes.is_empty() && !route.is_complete {
         "cannot yet reach"
-    } else if route.is_complete && explanation.unseen.is_empty() {
+    } else if route.is_complete && explanation.unseen.is_empty() && staleness.is_none() {
         "can reach"
     } else {
         "has no obstacle, as far as could be checked, on its way to"
     };
     explanation.state = text!("{} {}", Text::from(verdict), to);
     explanation.steps = route.steps;
+    explanation.add_causes(staleness);
     Ok(explanation)
 }
 

@@ -64,7 +64,7 @@ pub struct KubeApiserverFlags {
     /// Adopt an etcd that this cluster's upstream API server has written to; both can keep using it
     #[arg(long, requires = "etcd_servers", conflicts_with = "data_dir")]
     pub adopt_etcd: bool,
-    /// While etcd has no quorum, serve people's reads from the last known state, with a warning
+    /// While etcd has no quorum, let administrators ask for the last known state
     #[arg(long, default_value_t = false, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub stale_reads_without_quorum: bool,
     /// IP address that the API server listens on

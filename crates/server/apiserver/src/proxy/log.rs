@@ -19,25 +19,19 @@ use crate::admission::authority;
 use crate::authz;
 use crate::body::full;
 use crate::call::ResourceCall;
-use crate::registry::Reply;
-use crate::storage::StorageBackend;
-use crate::types::{Body, Gate};
+use crate::registry::{Registry, Reply, last_known};
+use crate::types::Body;
 use crate::watch::CachedObject;
 
 /// The limits on reading a kubelet's error response.
 const MAX_ERROR_BYTES: usize = 10 << 10;
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn log(
-    backend: &StorageBackend,
-    kubelets: &KubeletClient,
-    gate: &dyn Gate,
-    call: &ResourceCall,
-) -> Result<Reply, ApiError> {
+pub(crate) async fn log(registry: &Registry, kubelets: &KubeletClient, call: &ResourceCall) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
-    let pod = read_pod(backend, kubelets, call).await?;
+    let pod = read_pod(registry, call).await?;
     if let Some(permission) = authority::permission_for_log(&pod) {
-        authz::require(gate, &call.user, &permission).await?;
+        authz::require(&*registry.gate, &call.user, &permission).await?;
     }
 
     let container = select_container(call, &pod)?;
@@ -63,15 +57,11 @@ pub(crate) async fn log(
     forward_response(&kubelet, &call.info.name, response.response).await.map(Reply::whole)
 }
 
-async fn read_pod(
-    backend: &StorageBackend,
-    kubelets: &KubeletClient,
-    call: &ResourceCall,
-) -> Result<Arc<Value>, ApiError> {
-    let found = match backend.store.get(&call.store_key()).await {
+async fn read_pod(registry: &Registry, call: &ResourceCall) -> Result<Arc<Value>, ApiError> {
+    let found = match registry.backend.store.get(&call.store_key()).await {
         Ok(item) => item.map(|item| Arc::new(CachedObject::new(&call.key(), item.value, item.mod_revision))),
         // A stale pod will do, since the log itself comes from the kubelet.
-        Err(error) => Some(kubelets.cache.get_last_known(&call.stored, &call.key(), error, &call.user)?),
+        Err(error) => Some(Box::pin(last_known::get(registry, call, error)).await?),
     };
 
     let pod = found.ok_or_else(|| call.not_found())?;

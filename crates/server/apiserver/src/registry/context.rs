@@ -40,6 +40,8 @@ pub struct Registry {
     pub history_turns: FairTurns,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.
     pub min_watch_seconds: u64,
+    /// Whether administrators can ask for the last known state while the store has no quorum.
+    pub allows_stale_reads: bool,
     pub clock: Clock,
     pub entropy: Entropy,
 }

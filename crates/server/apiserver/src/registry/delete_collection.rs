@@ -15,7 +15,7 @@ use crate::call::ResourceCall;
 use crate::decode::Body;
 use crate::memory::{Reservation, Tenant, estimate};
 use crate::storage;
-use crate::watch::{CachedObject, Freshness};
+use crate::watch::CachedObject;
 
 /// The memory for an object's key and its abridged form in the response.
 const ITEM_BYTES: usize = 400;
@@ -39,13 +39,8 @@ pub async fn delete_collection(
     let memory = &registry.memory;
     let tenant = Tenant::of(&call.user);
 
-    let (Page { objects, revision, continue_token, remaining, .. }, freshness) =
+    let (Page { objects, revision, continue_token, remaining, .. }, _) =
         list::select_page(registry, call).await?;
-    if freshness != Freshness::Newest {
-        return Err(ApiError::service_unavailable(
-            "cannot delete a collection while the store is unavailable",
-        ));
-    }
 
     let mut claim = memory.open_stream(tenant, objects.len() * ITEM_BYTES)?;
     warnings.extend(propagation_warning(call, &options));

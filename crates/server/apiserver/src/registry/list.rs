@@ -12,6 +12,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
 use super::context::Registry;
+use super::last_known::{self, Freshness};
 use super::reply::{Page, Reply};
 use crate::authz::node::NODES_GROUP;
 use crate::call::ResourceCall;
@@ -19,7 +20,7 @@ use crate::call::query::{ListOptions, ResourceVersionMatch};
 use crate::limits;
 use crate::memory::Tenant;
 use crate::storage::store_error;
-use crate::watch::{CachedObject, Freshness, ResourceCache, Selection, Start, WatchPlan, batch_length};
+use crate::watch::{CachedObject, ResourceCache, Selection, Start, WatchPlan, batch_length};
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;
@@ -106,7 +107,7 @@ pub async fn list(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
             object.require_readable(&call.stored)?;
         }
     }
-    Ok(Reply::list(page).with_warnings(freshness.warnings()))
+    Ok(Reply::list(page).with_freshness(freshness))
 }
 
 /// The objects that the `ListOptions` of a request select, for a list or for the deletion of a collection.
@@ -133,7 +134,7 @@ pub(super) async fn select_page(
                 list.read_cache().await?
             }
             (None, _) => {
-                freshness = registry.cache.catch_up_for(&call.user).await?;
+                freshness = last_known::catch_up(registry, call).await?;
                 // Further pages would be read from the store.
                 if freshness != Freshness::Newest {
                     list.limit = None;
@@ -302,7 +303,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
             watch_start(send_initial_events)
         }
         (None, _) => {
-            freshness = caches.catch_up_for(&call.user).await?;
+            freshness = last_known::catch_up(registry, call).await?;
             watch_start(send_initial_events)
         }
     };
@@ -323,7 +324,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
         placeholders: call.accepts_placeholders(),
         timeout: Duration::from_secs(seconds),
     };
-    Ok(Reply::watch(plan).with_warnings(freshness.warnings()))
+    Ok(Reply::watch(plan).with_freshness(freshness))
 }
 
 fn watch_start(send_initial_events: Option<bool>) -> Start {

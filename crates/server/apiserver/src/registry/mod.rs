@@ -16,6 +16,7 @@ mod equality;
 mod eviction;
 mod field_manager;
 mod intake;
+pub mod last_known;
 mod list;
 mod owner_references;
 mod patch;
@@ -38,14 +39,20 @@ pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;
 pub use self::intake::receive;
+use self::last_known::Freshness;
 pub use self::reply::{Content, Page, Reply};
 use crate::call::{Lens, ResourceCall, query};
 use crate::decode::Body;
-use crate::watch::Freshness;
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
+    last_known::guard_secrets(registry, call).await?;
+
     match (call.info.subresource.as_str(), call.info.verb.as_str()) {
-        ("", "get" | "list") if call.query.flag("history") => Box::pin(changes::read(registry, call)).await,
+        ("", "get" | "list") if call.query.flag("history") => {
+            // The history is a file of this server's, so reading it would not notice a lost quorum.
+            let freshness = last_known::catch_up(registry, call).await?;
+            Ok(Box::pin(changes::read(registry, call)).await?.with_freshness(freshness))
+        }
         ("", "list") => {
             let _span = crate::telemetry::span("Store list");
             list::list(registry, call).await
@@ -73,7 +80,7 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
             Ok(found) => found,
             Err(error) => {
                 freshness = Freshness::LastKnown;
-                Some(registry.cache.get_last_known(&call.stored, &call.key(), error, &call.user)?)
+                Some(Box::pin(last_known::get(registry, call, error)).await?)
             }
         },
     };
@@ -81,10 +88,10 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
     object.require_readable(&call.stored)?;
 
     if lens.is_whole() {
-        return Ok(Reply::object(object).with_warnings(freshness.warnings()));
+        return Ok(Reply::object(object).with_freshness(freshness));
     }
     let value = registry.converter.decode_as_requested(call, &object).await?;
-    Ok(Reply::value(lens.view(&value).into_owned()).with_warnings(freshness.warnings()))
+    Ok(Reply::value(lens.view(&value).into_owned()).with_freshness(freshness))
 }
 
 /// Serves a create, update, patch or delete. Large and rare futures are boxed.

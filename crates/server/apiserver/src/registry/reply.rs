@@ -6,6 +6,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
+use super::last_known::Freshness;
 use crate::memory::Claim;
 use crate::types::Body;
 use crate::watch::{CachedObject, WatchPlan};
@@ -14,6 +15,7 @@ use crate::watch::{CachedObject, WatchPlan};
 pub struct Reply {
     pub code: StatusCode,
     pub warnings: Vec<String>,
+    pub freshness: Freshness,
     pub content: Content,
 }
 
@@ -29,7 +31,7 @@ pub enum Content {
 
 impl Reply {
     fn new(content: Content) -> Reply {
-        Reply { code: StatusCode::OK, warnings: Vec::new(), content }
+        Reply { code: StatusCode::OK, warnings: Vec::new(), freshness: Freshness::Newest, content }
     }
 
     pub fn object(object: Arc<CachedObject>) -> Reply {
@@ -65,6 +67,11 @@ impl Reply {
 
     pub fn with_code(mut self, code: StatusCode) -> Reply {
         self.code = code;
+        self
+    }
+
+    pub fn with_freshness(mut self, freshness: Freshness) -> Reply {
+        self.freshness = freshness;
         self
     }
 

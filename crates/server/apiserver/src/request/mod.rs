@@ -165,6 +165,7 @@ impl RequestHandler {
                 .await;
         }
 
+        path::take_last_known_prefix(&mut parts)?;
         let query = parse_query(&parts.uri)?;
         let (parsed, remote) = self.parse_path(&mut parts, &query)?;
         state.observation.parsed(&parsed.info);
@@ -222,6 +223,8 @@ impl RequestHandler {
                 self.flow.pace(&state.flow).run(serving.as_mut()).await
             }
             Route::Proxy { call, tail } => {
+                // Upstream reads the target from the store, so a server that is cut off lets nobody into a pod.
+                Box::pin(registry::last_known::catch_up(&self.registry, &call)).await?;
                 let forwarded = ProxyRequest { call, tail, parts, body, permit };
                 Box::pin(proxy::forward(&self.proxy, forwarded, &mut state.warnings)).await
             }
@@ -355,7 +358,7 @@ impl RequestHandler {
         if call.resource.storage == Storage::Computed {
             computed::read(&self.computed, call, &|| self.new_client(call.user.clone(), true)).await
         } else if call.info.subresource == "log" {
-            proxy::log(&self.registry.backend, &self.proxy.kubelets, &*self.gate, call).await
+            proxy::log(&self.registry, &self.proxy.kubelets, call).await
         } else {
             registry::read(&self.registry, call).await
         }

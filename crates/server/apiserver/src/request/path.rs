@@ -6,10 +6,11 @@
 //! The path is split before it is decoded, so no encoded slash, dot segment or NUL can name a resource or namespace
 //! other than the authorized one.
 
-use api_machinery::names;
+use api_machinery::{last_known, names};
 use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
-use http::{Method, Uri};
+use http::request::Parts;
+use http::{HeaderValue, Method, Uri};
 use percent_encoding::percent_decode_str;
 
 use crate::call::query::{Query, uri_too_long};
@@ -48,6 +49,20 @@ impl ParsedPath {
         let is_collection = !self.watch_prefix && matches!(self.info.verb.as_str(), "list" | "watch");
         !self.info.name.is_empty() && !is_collection
     }
+}
+
+/// Replaces the prefix that asks for the last known state with its header, so that later stages see an ordinary path.
+pub fn take_last_known_prefix(parts: &mut Parts) -> Result<(), ApiError> {
+    let target = parts.uri.path_and_query().map_or("", |target| target.as_str());
+    let Some(rest) = target.strip_prefix(last_known::PATH_PREFIX).filter(|rest| rest.starts_with('/')) else {
+        return Ok(());
+    };
+
+    let mut uri = parts.uri.clone().into_parts();
+    uri.path_and_query = Some(rest.parse().map_err(ApiError::internal)?);
+    parts.uri = Uri::from_parts(uri).map_err(ApiError::internal)?;
+    parts.headers.insert(last_known::HEADER, HeaderValue::from_static("true"));
+    Ok(())
 }
 
 pub fn parse(method: &Method, raw_path: &str, query: &Query) -> Result<ParsedPath, ApiError> {

@@ -38,6 +38,7 @@ use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
 use crate::lifecycle::Lifecycle;
 use crate::memory::{MemoryBudgets, Tenant};
+use crate::registry::last_known::Freshness;
 use crate::registry::{Content, Reply};
 use crate::types::{Body, Permit};
 use crate::watch::{Cache, CachedObject, WatchPlan, watch_body};
@@ -72,7 +73,7 @@ pub async fn send(
     reply: Reply,
     permit: Permit,
 ) -> Result<Response<Body>, ApiError> {
-    let Reply { code, warnings, content } = reply;
+    let Reply { code, warnings, freshness, content } = reply;
     let mut response = match content {
         Content::Object(object) => {
             if object.size() > shared::MAX_COPIED_BYTES {
@@ -107,7 +108,17 @@ pub async fn send(
     }
     add_warnings(&mut response, call.deprecation.as_slice());
     add_warnings(&mut response, &warnings);
+    if freshness == Freshness::LastKnown {
+        mark_as_last_known(&mut response);
+    }
     Ok(response)
+}
+
+/// People read the warning, and programs the header.
+fn mark_as_last_known(response: &mut Response<Body>) {
+    let warning = "the store has no quorum: this is the last known state and may be out of date";
+    add_warnings(response, &[warning.to_owned()]);
+    response.headers_mut().insert(api_machinery::last_known::HEADER, http::HeaderValue::from_static("true"));
 }
 
 fn object_response(

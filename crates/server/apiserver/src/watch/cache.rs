@@ -31,7 +31,6 @@ use crate::crd::{CRD_PREFIX, Crd};
 use crate::name_index::{NameIndex, is_same};
 use crate::storage::store_error;
 use crate::storage_keys::{REGISTRY, prefix_of, prefix_splits};
-use crate::types::UserInfo;
 
 /// How long a read waits for the cache to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -75,32 +74,9 @@ const SHEDDING: [Shedding; 13] = [
     Shedding::Channels(16 << 10),
 ];
 
-/// Whether a read reflects the store's latest state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Freshness {
-    /// Includes everything that was committed before the read.
-    Newest,
-    /// The state when the store lost its quorum.
-    LastKnown,
-}
-
-impl Freshness {
-    /// The warnings for a client that requested a consistent read.
-    pub fn warnings(self) -> Vec<String> {
-        match self {
-            Freshness::Newest => Vec::new(),
-            Freshness::LastKnown => vec![
-                "the store has no quorum: this is the last known state and may be out of date".to_owned(),
-            ],
-        }
-    }
-}
-
 /// The watch caches of all resources.
 pub struct Cache {
     store: Arc<dyn Store>,
-    /// Whether people get the last known state while the store has no quorum.
-    allows_stale_reads: bool,
     /// Built-in resources, by key prefix.
     built_in: Resources,
     /// The same by plural, with their group.
@@ -129,13 +105,8 @@ struct LocatedKey<'a> {
 }
 
 impl Cache {
-    /// Fills the caches from the store. `allows_stale_reads` lets consistent reads use the last known state while the store has no
-    /// quorum.
-    pub async fn load(
-        store: Arc<dyn Store>,
-        catalog: Catalog,
-        allows_stale_reads: bool,
-    ) -> Result<Arc<Cache>, StoreError> {
+    /// Fills the caches from the store.
+    pub async fn load(store: Arc<dyn Store>, catalog: Catalog) -> Result<Arc<Cache>, StoreError> {
         let retention = Arc::<Retention>::default();
         let mut built_in = Resources::new();
         let mut by_plural = Vec::new();
@@ -147,7 +118,6 @@ impl Cache {
 
         let cache = Cache {
             store,
-            allows_stale_reads,
             built_in,
             by_plural: NameIndex::from_iter(by_plural),
             custom: RwLock::default(),
@@ -269,15 +239,6 @@ impl Cache {
         self.wait_for_revision(newest).await
     }
 
-    /// Like [`Cache::catch_up`], for a read that may be served from the last known state.
-    pub async fn catch_up_for(&self, user: &UserInfo) -> Result<Freshness, ApiError> {
-        match self.store.newest_revision().await {
-            Ok(newest) => self.wait_for_revision(newest).await.map(|()| Freshness::Newest),
-            Err(error) if self.may_read_stale(&error, user) => Ok(Freshness::LastKnown),
-            Err(error) => Err(store_error(error)),
-        }
-    }
-
     /// An object as of this call or later. `key` is its key below the resource, and `store_key` the whole one.
     pub async fn get_consistent(
         &self,
@@ -315,29 +276,6 @@ impl Cache {
             self.wait_for_revision(newest).await.is_ok()
         };
         tokio::time::timeout(BARRIER_TIMEOUT, catching_up).await.unwrap_or(false)
-    }
-
-    /// The last known state of an object, for a read that the store has failed with `error`.
-    ///
-    /// A miss is that error too. The object may have been created since, and clients act on "not found" whatever its warnings say.
-    pub fn get_last_known(
-        &self,
-        resource: &Resource,
-        key: &str,
-        error: StoreError,
-        user: &UserInfo,
-    ) -> Result<Arc<CachedObject>, ApiError> {
-        let cache = self.resource(resource).filter(|_| self.may_read_stale(&error, user));
-        cache.and_then(|cache| cache.get(key)).ok_or_else(|| store_error(error))
-    }
-
-    /// Whether this user's read may continue with the last known state after the store failed.
-    fn may_read_stale(&self, error: &StoreError, user: &UserInfo) -> bool {
-        let may = self.allows_stale_reads && matches!(error, StoreError::Unavailable(_)) && is_person(user);
-        if may {
-            tracing::debug!(%error, "a read may be served from the last known state");
-        }
-        may
     }
 
     /// Up to `limit` selected objects, and the latest revision of which they are the exact state.
@@ -608,14 +546,6 @@ impl Cache {
 
         self.revision.send_replace(revision);
     }
-}
-
-/// Whether a user is not a node, a component or a service account. Those act on what they read, and ignore warnings.
-fn is_person(user: &UserInfo) -> bool {
-    let is_reserved = ["system:", "skiff:"].iter().any(|prefix| user.name.starts_with(prefix));
-    let machines = ["system:nodes", "system:serviceaccounts", "system:bootstrappers"];
-    // k3s gives its administrator this name.
-    (!is_reserved || user.name == "system:admin") && !machines.iter().any(|group| user.in_group(group))
 }
 
 /// Upstream's error for a resource version in the future.

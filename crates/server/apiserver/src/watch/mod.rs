@@ -14,7 +14,7 @@ mod ring;
 mod selection;
 mod stream;
 
-pub use cache::{Cache, Freshness};
+pub use cache::Cache;
 pub use object::{CachedObject, SelectorIndex};
 pub(crate) use object::{ProtobufMessage, RetainedBytes};
 pub use resource::{Listing, NextEvents, ResourceCache, Subscription, TooOld};

@@ -69,11 +69,14 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(
-        session: Session,
+        mut session: Session,
         sampling: Sampling,
         is_read_only: bool,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Arc<Cluster>> {
+        // Every page says so while the store is down.
+        session.client = why::LastKnownReader::new(&session.client).client;
+
         let background = Background::new(shutdown);
         let cluster = Arc::new(Cluster {
             lookups: Lookups::new(background.clone()),
@@ -157,6 +160,12 @@ impl Cluster {
     pub fn catalog(&self) -> Loaded<Catalog> {
         let client = self.session.client.clone();
         self.lookups.get("catalog", Freshness::seconds(30), async move { Catalog::read(&client).await })
+    }
+
+    /// The API server's report of its health checks.
+    pub fn health(&self) -> Loaded<String> {
+        let client = self.session.client.clone();
+        self.lookups.get("health", Freshness::seconds(5), async move { Ok(why::read_health(&client).await?) })
     }
 
     /// A resource by its [`Resource::id`].

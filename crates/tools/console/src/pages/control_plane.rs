@@ -23,9 +23,7 @@ const EXPIRING_CLIENTS: &str = r#"apiserver_client_certificate_expiration_second
 const EXPIRY_WARNING_SECONDS: i64 = 30 * 24 * 3600;
 
 pub fn cards(view: &View<'_>) -> Markup {
-    let client = view.cluster.session.client.clone();
-    let read_health = async move { Ok(why::read_health(&client).await?) };
-    let checks = view.track(view.cluster.lookups.get("health", Freshness::seconds(5), read_health));
+    let checks = view.track(view.cluster.health());
     let checks = checks.as_deref().map_or("", String::as_str);
     let metrics = read_metrics(view);
 

@@ -34,6 +34,13 @@ pub fn frame(view: &View<'_>, content: Markup) -> Markup {
     let identity = view.review("authentication.k8s.io", "SelfSubjectReview", None);
     let outage =
         version.as_ref().err().filter(|problem| **problem != Unavailable::Loading && !problem.has_code(403));
+    // Watches stay open without a quorum, so nothing else would show that the page no longer changes.
+    let is_store_down = view.cluster.health().is_ok_and(|report| why::reports_store_down(&report));
+    let connection = match outage {
+        Some(_) => State::new(Health::of(false), "Offline"),
+        None if is_store_down => State::new(Health::of(false), "Last known"),
+        None => State::new(Health::of(true), "Live"),
+    };
 
     html! {
         (navigation(view))
@@ -47,7 +54,7 @@ pub fn frame(view: &View<'_>, content: Markup) -> Markup {
                 }
                 @if view.cluster.is_read_only { span.tag { "Read-only" } }
                 @if let Ok(identity) = &identity { span.tag.user { (identity.str_at("/status/userInfo/username")) } }
-                (State::new(Health::of(outage.is_none()), if outage.is_some() { "Offline" } else { "Live" }))
+                (connection)
                 a #find .button href=(view.link(&["resources"])) { "Search" }
                 button #theme .icon type="button" data-theme-toggle aria-label="Switch between light and dark" { (icon("theme")) }
                 button #keys .icon type="button" data-help aria-label="Keyboard shortcuts" { "?" }
@@ -60,6 +67,11 @@ pub fn frame(view: &View<'_>, content: Markup) -> Markup {
                         strong { "Disconnected from the cluster. " } "This is the last known state; reconnecting. "
                     }
                     small { (problem) }
+                }
+            } @else if is_store_down {
+                p #outage .banner role="alert" {
+                    strong { "The cluster's store is down. " }
+                    "This is the last known state, which may be out of date. Nothing can be changed."
                 }
             }
             main #main tabindex="-1" aria-busy=(view.is_loading()) { (content) }

@@ -6,6 +6,7 @@
 pub mod aws;
 pub mod azure;
 pub mod bare_metal;
+pub mod cluster_name;
 pub mod config;
 pub mod environment;
 pub mod gce;

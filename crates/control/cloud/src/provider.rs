@@ -211,6 +211,10 @@ pub trait Routes: Send + Sync {
     async fn create(&self, route: &Route) -> ProviderResult<()>;
     /// Removes the route of a range.
     async fn delete(&self, route: &Route) -> ProviderResult<()>;
+    /// Whether routes carry their cluster's name, so that `create` and `delete` leave those of other clusters alone.
+    fn has_owners(&self) -> bool {
+        true
+    }
 }
 
 /// A volume to create.

@@ -77,4 +77,8 @@ impl Routes for Aws {
             .with("DestinationCidrBlock", &route.cidr);
         self.client.delete(&self.ec2, "DeleteRoute", &parameters, "InvalidRoute.NotFound").await
     }
+
+    fn has_owners(&self) -> bool {
+        false
+    }
 }

@@ -35,9 +35,9 @@ pub struct CloudControllerManagerFlags {
     /// Configuration file of the cloud provider
     #[arg(long)]
     pub cloud_config: Option<PathBuf>,
-    /// Name that identifies this cluster's cloud resources
-    #[arg(long, default_value = "kubernetes")]
-    pub cluster_name: String,
+    /// Name that identifies this cluster's cloud resources; by default a unique one, which is recorded in the cluster
+    #[arg(long)]
+    pub cluster_name: Option<String>,
     /// Create cloud routes to the pod CIDR of each node
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
     pub configure_cloud_routes: bool,
@@ -93,9 +93,16 @@ impl CloudControllerManagerFlags {
             Some(path) => read_yaml("--cloud-config", path)?,
             None => String::new(),
         };
+        let cluster_name = match (&self.cluster_name, self.cloud_provider.as_str()) {
+            (Some(name), _) => name.clone(),
+            (None, "aws" | "azure" | "gce") => crate::cluster_name::resolve(context).await?,
+            // No other provider marks anything.
+            (None, _) => String::new(),
+        };
+
         let environment = Environment::of_process(context.clock.clone(), context.entropy.clone());
         let provider =
-            crate::config::provider(&self.cloud_provider, &file, &self.cluster_name, &environment).await?;
+            crate::config::provider(&self.cloud_provider, &file, &cluster_name, &environment).await?;
 
         Ok(crate::Config {
             configure_cloud_routes: self.configure_cloud_routes,

@@ -20,10 +20,12 @@ use api_client::workqueue::WorkQueue;
 use ipnet::Ipv4Net;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use offload::Mutex;
 
+use self::plan::KnownMachines;
 use crate::config::Config;
 use crate::informers::Informers;
-use crate::provider::{Provider, ProviderError};
+use crate::provider::{Provider, ProviderError, Route, Routes};
 use crate::reconcile::{ProviderBackoff, ReconcileError, is_not_found, start_when_synced};
 
 struct Controller {
@@ -31,6 +33,7 @@ struct Controller {
     nodes: Informer<Node>,
     provider: Arc<dyn Provider>,
     range: Option<Ipv4Net>,
+    machines: Mutex<KnownMachines>,
     clock: api_machinery::clock::Clock,
     resync: Duration,
     retries: ProviderBackoff,
@@ -54,6 +57,7 @@ pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
         nodes: informers.nodes.clone(),
         provider: config.provider.clone(),
         range: config.cluster_cidr.as_deref().and_then(|cidr| cidr.parse().ok()),
+        machines: Mutex::default(),
         clock: context.clock.clone(),
         resync: config.route_reconciliation_period,
         retries: ProviderBackoff::new(config.retry_delay),
@@ -81,12 +85,13 @@ impl Controller {
         let nodes = self.nodes.list();
         let existing = cloud.list().await.inspect_err(|error| self.report_list_failure(&nodes, error))?;
         let plan = plan::plan(&nodes, &existing, self.range);
+        let foreign = if cloud.has_owners() { Vec::new() } else { self.find_foreign(&nodes, &existing) };
 
         // One failed route or Node must not block the others.
         let mut failed: Option<ProviderError> = None;
         // A route without a known node may belong to an unreadable one.
         if self.nodes.unreadable().is_empty() {
-            for route in &plan.delete {
+            for route in plan.delete.iter().filter(|route| !foreign.contains(route)) {
                 if let Err(error) = cloud.delete(route).await {
                     failed = Some(error);
                 }
@@ -97,7 +102,7 @@ impl Controller {
         for (node, routes) in &plan.nodes {
             let mut node_failure = None;
             for route in routes {
-                if let Err(error) = cloud.create(route).await {
+                if let Err(error) = create_route(cloud, route, &foreign).await {
                     let note = format!(
                         "Could not create route {} for node {}: {error}",
                         route.cidr,
@@ -119,6 +124,12 @@ impl Controller {
         }
     }
 
+    fn find_foreign(&self, nodes: &[Arc<Node>], existing: &[Route]) -> Vec<Route> {
+        let mut machines = self.machines.lock();
+        machines.update(nodes, existing);
+        machines.find_foreign(existing)
+    }
+
     /// Records an event for each node that still waits for its route.
     fn report_list_failure(&self, nodes: &[Arc<Node>], error: &ProviderError) {
         for node in nodes {
@@ -138,6 +149,24 @@ impl Controller {
             Ok(_) | Err(_) => Ok(()),
         }
     }
+}
+
+/// Creates a route, unless that would take its range from another cluster.
+async fn create_route(cloud: &dyn Routes, route: &Route, foreign: &[Route]) -> Result<(), ProviderError> {
+    match foreign.iter().find(|other| other.cidr == route.cidr) {
+        None => cloud.create(route).await,
+        Some(other) => Err(ProviderError::Permanent(format!(
+            "it already leads to {}, which is not a node of this cluster. Give each cluster its own pod CIDR, or delete that \
+             route if it is left over",
+            other.provider_id
+        ))),
+    }
+}
+
+/// Whether a route controller has given this node a route.
+pub(crate) fn has_route(node: &Node) -> bool {
+    let mut conditions = node.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    conditions.any(|condition| condition.reason.as_deref() == Some("RouteCreated"))
 }
 
 fn node_name(node: &Node) -> &str {

@@ -45,6 +45,28 @@ fn serves(existing: &Route, wanted: &Route) -> bool {
         && same_machine(&existing.provider_id, &wanted.provider_id)
 }
 
+/// The instances that have been this cluster's nodes. Where routes have no owner, only the routes to these are its own.
+#[derive(Debug, Default)]
+pub(super) struct KnownMachines(Vec<String>);
+
+impl KnownMachines {
+    /// Adds the nodes' instances, and forgets those that have neither a node nor a route any more.
+    pub(super) fn update(&mut self, nodes: &[Arc<Node>], existing: &[Route]) {
+        let current = Vec::from_iter(nodes.iter().filter_map(|node| provider_id(node)));
+        self.0.retain(|known| {
+            !current.contains(&known.as_str())
+                && existing.iter().any(|route| same_machine(&route.provider_id, known))
+        });
+        self.0.extend(current.into_iter().map(str::to_owned));
+    }
+
+    /// The working routes that may be another cluster's.
+    pub(super) fn find_foreign(&self, existing: &[Route]) -> Vec<Route> {
+        let is_known = |route: &Route| self.0.iter().any(|known| same_machine(&route.provider_id, known));
+        existing.iter().filter(|route| !route.blackhole && !is_known(route)).cloned().collect()
+    }
+}
+
 /// Compares the nodes' pod CIDRs with the cloud's routes.
 pub(super) fn plan(nodes: &[Arc<Node>], existing: &[Route], range: Option<Ipv4Net>) -> Plan {
     let mut plan = Plan::default();

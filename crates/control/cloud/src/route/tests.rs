@@ -5,7 +5,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 
-use super::plan::{condition_patch, plan};
+use super::plan::{KnownMachines, condition_patch, plan};
 use crate::provider::Route;
 
 fn node(name: &str, machine: &str, cidr: &str) -> Arc<Node> {
@@ -38,6 +38,24 @@ fn missing_routes_are_created_and_orphans_deleted() {
     assert_eq!(missing, ["10.42.1.0/24", "10.42.2.0/24"]);
     assert_eq!(made.delete, [route("i-x", "10.42.9.0/24", false)]);
     assert!(plan(&nodes, &there, None).delete.is_empty());
+}
+
+#[test]
+fn a_working_route_is_foreign_unless_its_instance_has_been_a_node() {
+    let routes = [
+        route("i-a", "10.42.0.0/24", false),
+        route("i-neighbour", "10.42.1.0/24", false),
+        route("i-terminated", "10.42.2.0/24", true),
+    ];
+    let mut machines = KnownMachines::default();
+    machines.update(&[node("a", "i-a", "10.42.0.0/24")], &routes);
+    assert_eq!(machines.find_foreign(&routes), routes[1..2]);
+
+    machines.update(&[], &routes);
+    assert_eq!(machines.find_foreign(&routes), routes[1..2], "a deleted node's route is still removed");
+
+    machines.update(&[], &[]);
+    assert_eq!(machines.find_foreign(&routes), routes[..2], "the instance may have joined another cluster");
 }
 
 #[test]

@@ -46,6 +46,11 @@ struct Controller {
     events: Recorder,
 }
 
+/// Whether a load balancer has been begun for this Service.
+pub(crate) fn may_have_load_balancer(service: &Service) -> bool {
+    service.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == plan::FINALIZER)
+}
+
 pub(crate) fn start(context: &Context, informers: &Informers, config: &Config) {
     let queue: WorkQueue<ObjectKey> = WorkQueue::new();
     queue.report_as(instrumentation::Component::CloudControllerManager, "service");

@@ -34,6 +34,12 @@ pub struct Cluster {
 
 impl Cluster {
     pub async fn start(provider: Arc<dyn Provider>) -> Self {
+        let mut cluster = Self::without_manager().await;
+        cluster.manage(provider);
+        cluster
+    }
+
+    pub async fn without_manager() -> Self {
         let disk = SimDisk::new(1);
         let store = EmbeddedStore::open(Arc::new(disk), Options::simulated(1)).expect("a store");
         let clock = Clock::system();
@@ -50,26 +56,30 @@ impl Cluster {
         let server =
             ApiServer::start(Config::default(), dependencies, cluster_gate(gate)).await.expect("it starts");
         let client = server.client(UserInfo::new("admin", &["system:masters", "system:authenticated"]));
-        let mut cluster =
-            Self { server, client, tasks: TaskTracker::new(), shutdown: CancellationToken::new() };
-        cluster.manage(provider);
-        cluster
+        Self { server, client, tasks: TaskTracker::new(), shutdown: CancellationToken::new() }
     }
 
-    fn manage(&mut self, provider: Arc<dyn Provider>) {
-        (self.tasks, self.shutdown) = (TaskTracker::new(), CancellationToken::new());
-        let context = Context {
+    pub fn client_of(&self, user: UserInfo) -> kube::Client {
+        self.server.client(user)
+    }
+
+    pub fn context(&self) -> Context {
+        Context {
             client: self.client.clone(),
             clock: Clock::system(),
             entropy: Entropy::seeded(4),
             tasks: self.tasks.clone(),
             shutdown: self.shutdown.clone(),
-        };
+        }
+    }
+
+    fn manage(&mut self, provider: Arc<dyn Provider>) {
+        (self.tasks, self.shutdown) = (TaskTracker::new(), CancellationToken::new());
         let mut config = cloud::Config::new(provider);
         config.node_monitor_period = Duration::from_millis(200);
         config.retry_delay = Duration::from_millis(500);
         config.cluster_cidr = Some("10.42.0.0/16".to_owned());
-        self.tasks.spawn(cloud::run(context, config));
+        self.tasks.spawn(cloud::run(self.context(), config));
     }
 
     async fn end_manager(&self) {

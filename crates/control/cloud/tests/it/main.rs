@@ -7,6 +7,7 @@ mod aws_contract;
 mod aws_credentials;
 mod azure;
 mod cluster;
+mod cluster_name;
 mod contract;
 mod controllers;
 mod exposure;

@@ -27,7 +27,11 @@ use crate::watch::CachedObject;
 const MAX_ERROR_BYTES: usize = 10 << 10;
 const ERROR_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) async fn log(registry: &Registry, kubelets: &KubeletClient, call: &ResourceCall) -> Result<Reply, ApiError> {
+pub(crate) async fn log(
+    registry: &Registry,
+    kubelets: &KubeletClient,
+    call: &ResourceCall,
+) -> Result<Reply, ApiError> {
     let options = log_options(call)?;
     let pod = read_pod(registry, call).await?;
     if let Some(permission) = authority::permission_for_log(&pod) {

@@ -73,10 +73,12 @@ async fn fall_back(
         return Err(failure);
     }
 
-    let explained =
-        |text: &str| ApiError::new(failure.reason(), format!("{}. {text}", failure.message())).with_code(failure.code());
+    let explained = |text: &str| {
+        ApiError::new(failure.reason(), format!("{}. {text}", failure.message())).with_code(failure.code())
+    };
     if !call.headers.contains_key(HEADER) {
-        let server = requested_authority(call).map_or_else(|| "SERVER:6443".to_owned(), |name| name.to_string());
+        let server =
+            requested_authority(call).map_or_else(|| "SERVER:6443".to_owned(), |name| name.to_string());
         return Err(explained(&format!(
             "An administrator can read the last known state with: kubectl --server=https://{server}{PATH_PREFIX} ..."
         )));

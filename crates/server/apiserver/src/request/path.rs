@@ -6,9 +6,9 @@
 //! The path is split before it is decoded, so no encoded slash, dot segment or NUL can name a resource or namespace
 //! other than the authorized one.
 
-use api_machinery::{last_known, names};
 use api_machinery::selector::FieldSelector;
 use api_machinery::status::ApiError;
+use api_machinery::{last_known, names};
 use http::request::Parts;
 use http::{HeaderValue, Method, Uri};
 use percent_encoding::percent_decode_str;

@@ -64,6 +64,13 @@ const RECORDS: [Record; 6] = [
     },
 ];
 
+/// Written by a cloud controller manager, which is no administrator.
+const CLOUD_CLUSTER_NAME: Record = Record {
+    plural: "configmaps",
+    selectors: &[Selector::Name("skiff-cloud-cluster-name")],
+    reason: "it decides which cloud resources are this cluster's",
+};
+
 impl Selector {
     fn matches(&self, object: &Value) -> bool {
         match *self {
@@ -85,6 +92,9 @@ impl Record {
 
 /// Checks a write in `kube-system`.
 pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
+    if CLOUD_CLUSTER_NAME.is_written_by(write) && !is_cloud_manager(write).await? {
+        return write.require(Authority::Administrator, CLOUD_CLUSTER_NAME.reason).await;
+    }
     let Some(record) = RECORDS.iter().find(|record| record.is_written_by(write)) else { return Ok(()) };
 
     if !is_server(write) && changes_settings(write).await? {
@@ -108,6 +118,11 @@ async fn changes_settings(write: &Write<'_, '_>) -> Result<bool, ApiError> {
     }
     // An immutable ConfigMap would shut the servers out.
     Ok(write.changes_field("data") || write.changes_field("immutable"))
+}
+
+async fn is_cloud_manager(write: &Write<'_, '_>) -> Result<bool, ApiError> {
+    Ok(write.user_may("delete", "", "nodes").await?
+        && write.user_may("create", "", "persistentvolumes").await?)
 }
 
 /// Anyone else who took this name would still need an administrator's permissions.

@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimCon
 
 use crate::volumes::annotation;
 
-/// The condition of a PVC whose volume has been given to a pod.
+/// The condition of a PVC whose volume has been given to a pod. For a directory, its message names the node and the path, and its
+/// `lastProbeTime` is the directory's birth time.
 pub const INITIALIZED: &str = "skiff.dev/Initialized";
 /// The condition of a PVC whose pods wait for its data. It becomes false when they no longer do.
 pub const DATA_MISSING: &str = "skiff.dev/DataMissing";
@@ -23,6 +24,8 @@ pub enum Loss {
     DiskNotMounted,
     /// Its directory, which the kubelet would create, is gone.
     DirectoryMissing,
+    /// Its directory has been replaced by one without files.
+    FilesMissing,
     /// Its device, which the kubelet would format, has no file system any more.
     DeviceBlank,
     /// Its path, which only an administrator creates, does not exist.
@@ -30,14 +33,20 @@ pub enum Loss {
 }
 
 impl Loss {
-    const ALL: [Loss; 4] =
-        [Loss::DiskNotMounted, Loss::DirectoryMissing, Loss::DeviceBlank, Loss::PathMissing];
+    const ALL: [Loss; 5] = [
+        Loss::DiskNotMounted,
+        Loss::DirectoryMissing,
+        Loss::FilesMissing,
+        Loss::DeviceBlank,
+        Loss::PathMissing,
+    ];
 
     /// The condition's reason.
     pub fn reason(self) -> &'static str {
         match self {
             Loss::DiskNotMounted => "DiskNotMounted",
             Loss::DirectoryMissing => "DirectoryMissing",
+            Loss::FilesMissing => "FilesMissing",
             Loss::DeviceBlank => "DeviceBlank",
             Loss::PathMissing => "PathMissing",
         }

@@ -51,13 +51,17 @@ pub fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Optio
             "Bring the data back: mount its disk, or restore it beside that path and rename it, since the pod starts once the path exists. \
              Only if the data is lost for good, accept an empty volume."
         }
+        Loss::FilesMissing => {
+            "Bring the data back: mount the earlier disk, or complete the copy. The pod starts once files are there and none has changed for ten seconds. \
+             Only if the data is lost for good, or the volume had no files, accept an empty volume."
+        }
         Loss::DeviceBlank => {
             "Bring the data back by attaching its disk under that name; the pod then starts by itself. \
              Only if the data is lost for good, accept an empty volume, which formats this device."
         }
         Loss::PathMissing => {
             "Bring the data back: mount or attach its disk, or restore it beside that path and rename it, since the pod starts once the path exists. \
-             To accept an empty volume instead, create the directory on the node."
+             To accept an empty volume instead, create the directory on the node, and confirm that if it has held data."
         }
     });
     if !report.loss.can_be_accepted() {

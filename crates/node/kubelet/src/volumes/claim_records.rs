@@ -33,6 +33,9 @@ pub(super) struct ClaimRecord {
     /// No container may get the volume without its quota.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_size_enforced: bool,
+    /// When the volume's directory was created, in Unix seconds, if it existed before the set-up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory_birth: Option<i64>,
 }
 
 impl ClaimRecord {
@@ -44,6 +47,7 @@ impl ClaimRecord {
             local_path: local.map(|local| PathBuf::from(&local.path)),
             gid: annotation(&volume.metadata, GID_ANNOTATION).and_then(|gid| gid.parse().ok()),
             is_size_enforced: pod_rules::local_path::is_size_enforced(volume),
+            directory_birth: None,
         }
     }
 
@@ -162,5 +166,12 @@ mod tests {
         let expected = ClaimRecord::of(&serde_json::from_value(volume).unwrap());
         assert_eq!(ClaimRecord::read(pod_dir.path(), "data").unwrap(), Some(expected));
         assert_eq!(ClaimRecord::read(pod_dir.path(), "other").unwrap(), None);
+
+        std::fs::write(
+            directory.join("later.json"),
+            r#"{"version":1,"persistentVolume":"a","directoryBirth":7}"#,
+        )
+        .unwrap();
+        assert_eq!(ClaimRecord::read(pod_dir.path(), "later").unwrap().unwrap().directory_birth, Some(7));
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps a PersistentVolume that is a path of the node from starting afresh after it has held data. Its pods wait until the data
 //! is back, or until a user accepts an empty volume. `pod_rules::volume_data` has the conditions and the annotation.
 
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
@@ -18,7 +18,11 @@ use pod_rules::local_path::is_local_path;
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, DATA_MISSING, INITIALIZED, Loss};
 use serde_json::{Value, json};
 
+use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
+use super::replaced_directory::{
+    UsedDirectory, birth_time, is_replaced, is_replaced_and_changing, is_replaced_without_files,
+};
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
 use crate::pod::{full_name, has_had_containers, uid};
@@ -50,10 +54,14 @@ fn is_initialized(claim: &PersistentVolumeClaim) -> bool {
     volume_data::condition(claim, INITIALIZED).is_some()
 }
 
+/// Without a node affinity, each node has a directory of its own, and the PVC does not say which of them was used.
+fn is_pinned(bound: &BoundVolume<'_>) -> bool {
+    bound.persistent.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some())
+}
+
 /// Whether a pod has had the volume on this node.
 fn was_used_here(pod: &Pod, bound: &BoundVolume<'_>) -> bool {
-    // Without a node affinity, each node has a directory of its own, and the PVC does not say which of them was used.
-    if bound.persistent.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none()) {
+    if !is_pinned(bound) {
         return has_had_containers(pod);
     }
 
@@ -86,9 +94,50 @@ impl VolumeManager {
         if !path.is_present() || self.paths.known_mounts().find_missing(path)?.is_some() {
             return Ok(false);
         }
+        // Even a complete copy must be recorded on the PVC, or it would count as missing once its pod has emptied it.
+        if self.directory_used_by(pod, volume)?.is_some_and(|used| is_replaced(path, used)) {
+            return Ok(false);
+        }
 
         self.remember_disk(path);
         Ok(true)
+    }
+
+    /// The directory that a volume had when it was set up for this pod.
+    fn directory_used_by(&self, pod: &Pod, volume: &Volume) -> std::io::Result<Option<UsedDirectory>> {
+        let pod_dir = self.paths.pod_dir(uid(pod));
+        if let Some(born) =
+            ClaimRecord::read(&pod_dir, &volume.name)?.and_then(|record| record.directory_birth)
+        {
+            return Ok(Some(UsedDirectory::BornAt(born)));
+        }
+
+        // The record is written before a new directory is created, and the link afterwards.
+        let Some((link, _)) = super::pvc::read_link(&pod_dir, volume) else { return Ok(None) };
+        Ok(Some(UsedDirectory::ExistedAt(offload::fs::symlink_metadata(link)?.mtime())))
+    }
+
+    /// The directory that the PVC has recorded for this node and path. A volume that was moved or restored has none yet.
+    fn directory_used_for(&self, bound: &BoundVolume<'_>, path: &Path) -> Option<UsedDirectory> {
+        let condition = volume_data::condition(&bound.claim, INITIALIZED)?;
+        if !is_pinned(bound) || (is_volatile(path) && !is_local_path(&bound.persistent)) {
+            return None;
+        }
+
+        match (&condition.last_probe_time, &condition.message) {
+            (Some(born), Some(place)) if *place == self.describe_place(path) => {
+                Some(UsedDirectory::BornAt(born.0.as_second()))
+            }
+            (Some(_), _) => None,
+            // Stored data: earlier releases recorded only the first use.
+            (None, _) => {
+                Some(UsedDirectory::ExistedAt(condition.last_transition_time.as_ref()?.0.as_second()))
+            }
+        }
+    }
+
+    fn describe_place(&self, path: &Path) -> String {
+        format!("path {path:?} on node {}", self.projector.node_name)
     }
 
     fn without_disk_marker(&self, pod: &Pod, volume: &Volume) -> PathBuf {
@@ -126,7 +175,10 @@ impl VolumeManager {
             return Ok(Found::AcceptedWithoutDisk);
         }
 
-        if volume_data::is_accepted(&bound.claim, loss) {
+        // The directory that was created for an accepted loss has no files, and its set-up may have been interrupted.
+        let is_result_of_acceptance =
+            loss == Loss::FilesMissing && volume_data::is_accepted(&bound.claim, Loss::DirectoryMissing);
+        if is_result_of_acceptance || volume_data::is_accepted(&bound.claim, loss) {
             let note = format!(
                 "PersistentVolume {} starts without its data, as {ACCEPT_EMPTY} allows: {problem}",
                 bound.name()
@@ -200,8 +252,24 @@ impl VolumeManager {
                 );
                 is_blank.then_some((Loss::DeviceBlank, problem))
             }
+            Some(_) if self.lacks_files(bound, path)? => {
+                let place = self.describe_place(path);
+                let problem = format!(
+                    "{place} is another directory than before, and has no files; a copy may have been interrupted"
+                );
+                Some((Loss::FilesMissing, problem))
+            }
             Some(_) => None,
         })
+    }
+
+    /// Once that has been reported, the first file of a copy that is resumed must not start the pod.
+    fn lacks_files(&self, bound: &BoundVolume<'_>, path: &Path) -> std::io::Result<bool> {
+        let Some(used) = self.directory_used_for(bound, path) else { return Ok(false) };
+        let is_reported =
+            volume_data::reported_loss(&bound.claim).is_some_and(|report| report.loss == Loss::FilesMissing);
+        Ok(is_replaced_without_files(path, used)?
+            || (is_reported && is_replaced_and_changing(path, used, self.context.clock.now())?))
     }
 
     fn is_created_if_missing(&self, bound: &BoundVolume<'_>, path: &Path) -> bool {
@@ -252,18 +320,24 @@ impl VolumeManager {
         if found == Found::AcceptedWithoutDisk {
             host::files::create_dir_if_missing(marker.parent().context("no pod directory")?, 0o750)?;
             host::files::write_atomic(&marker, b"1\n", 0o600)?;
-            return self.update_conditions(pod, bound, found).await;
+            return self.update_conditions(pod, bound, path, found).await;
         }
 
         self.remember_disk(path);
-        self.update_conditions(pod, bound, found).await?;
+        self.update_conditions(pod, bound, path, found).await?;
         if marker.is_present() {
             crate::files::remove_file(&marker)?;
         }
         Ok(())
     }
 
-    async fn update_conditions(&self, pod: &Pod, bound: &BoundVolume<'_>, found: Found) -> Result<()> {
+    async fn update_conditions(
+        &self,
+        pod: &Pod,
+        bound: &BoundVolume<'_>,
+        path: &Path,
+        found: Found,
+    ) -> Result<()> {
         let claim = &bound.claim;
         let now = self.context.clock.now();
 
@@ -281,9 +355,7 @@ impl VolumeManager {
                 "lastTransitionTime": rfc3339(next_transition_time(claim, now)),
             }));
         }
-        if !is_initialized(claim) {
-            conditions.push(initialized_condition(now));
-        }
+        conditions.extend(self.initialized_patch(bound, path, now));
         if conditions.is_empty() {
             return Ok(());
         }
@@ -301,6 +373,24 @@ impl VolumeManager {
             }
             outcome => outcome,
         }
+    }
+
+    /// The change to [`INITIALIZED`] that records the volume's use and its directory, unless it has them already.
+    fn initialized_patch(&self, bound: &BoundVolume<'_>, path: &Path, now: Timestamp) -> Option<Value> {
+        let was_initialized = is_initialized(&bound.claim);
+        let born = if is_pinned(bound) { birth_time(path) } else { None };
+        let Some(born) = born else {
+            return (!was_initialized).then(|| initialized_condition(now));
+        };
+        if self.directory_used_for(bound, path) == Some(UsedDirectory::BornAt(born.as_second())) {
+            return None;
+        }
+
+        let mut patch =
+            if was_initialized { json!({"type": INITIALIZED}) } else { initialized_condition(now) };
+        patch["lastProbeTime"] = rfc3339(born).into();
+        patch["message"] = self.describe_place(path).into();
+        Some(patch)
     }
 
     async fn patch_conditions(&self, claim: &PersistentVolumeClaim, conditions: Vec<Value>) -> Result<()> {

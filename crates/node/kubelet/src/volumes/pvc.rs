@@ -18,6 +18,7 @@ use pod_rules::volume_data::{self, INITIALIZED};
 use pod_rules::volumes;
 
 use super::claim_records::ClaimRecord;
+use super::replaced_directory::birth_time;
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
 use crate::api::with_request_timeout;
 use crate::csi::{self, PublishError};
@@ -166,7 +167,7 @@ impl VolumeManager {
         }
 
         let lock = self.claim_locks.lock(bound.name().to_owned()).await;
-        self.record_claim(pod, &bound)?;
+        self.record_claim(pod, &bound, local_path.or(host_path).map(Path::new))?;
         // Only for a local volume does the set-up depend on that of other pods.
         let _lock = local_path.is_some().then_some(lock);
 
@@ -243,7 +244,12 @@ impl VolumeManager {
     }
 
     /// Records that the pod has the volume, unless that is ReadWriteOncePod and another pod has it.
-    fn record_claim(&self, pod: &Pod, bound: &BoundVolume<'_>) -> Result<(), VolumeError> {
+    fn record_claim(
+        &self,
+        pod: &Pod,
+        bound: &BoundVolume<'_>,
+        path: Option<&Path>,
+    ) -> Result<(), VolumeError> {
         let failed = |error: std::io::Error| VolumeError::set_up(bound.name(), error);
         if bound.is_read_write_once_pod()
             && self.is_claimed_by_another_pod(pod, bound.name()).map_err(failed)?
@@ -252,9 +258,9 @@ impl VolumeManager {
             return Err(VolumeError::set_up(bound.name(), reason));
         }
 
-        ClaimRecord::of(&bound.persistent)
-            .write(&self.paths.pod_dir(uid(pod)), &bound.volume.name)
-            .map_err(failed)
+        let mut record = ClaimRecord::of(&bound.persistent);
+        record.directory_birth = path.and_then(birth_time).map(|born| born.as_second());
+        record.write(&self.paths.pod_dir(uid(pod)), &bound.volume.name).map_err(failed)
     }
 
     /// Returns the directory or the device that containers get.

@@ -74,6 +74,7 @@ async fn a_used_volume_waits_until_its_loss_is_accepted_and_that_counts_once() {
         assert_ne!(node.reported_loss().await, since);
         tokio::time::sleep(Duration::from_secs(60)).await;
         std::fs::create_dir(node.provisioned_directory()).expect("the annotation is used up");
+        std::fs::write(node.provisioned_directory().join("table"), "rows").expect("the data is back");
         node.status(&third, "ready", is_ready).await;
     }
 }

@@ -111,6 +111,56 @@ fn nothing_is_created_in_the_place_of_a_disk_that_is_not_mounted() {
 }
 
 #[test]
+fn a_disk_that_has_only_the_directories_counts_as_missing_data() {
+    let network = Cluster::machine("half-copied", Form::Server);
+    network.prepare();
+    let server = Host::start(&network, "server-1", "172.30.0.11");
+    server.add_binary();
+    server.add_busybox();
+    server.mount_disk();
+    server.run("skiff install server --disable-self-test --default-local-storage-path /mnt/big/volumes");
+
+    let names = ["kept", "recreated", "copied"];
+    server.apply(&names.map(|name| database_with_claim(name, "local-path")));
+    for name in names {
+        server.fill_table(name);
+        server.run(&format!("skiff kubectl exec deployment/{name} -- busybox mkdir -p /data/base/1"));
+    }
+
+    // One pod outlasts the change of disks, one is new, and one volume is copied completely. Birth times have whole seconds.
+    server.run("skiff kubectl scale deployment recreated --replicas 0; skiff kubectl wait --for delete pod -l app=recreated");
+    server.run(
+        "skiff stop; umount /mnt/big; sleep 1; mv big old; mkdir big; (cd old; find . -type d) | (cd big; xargs mkdir -p); \
+         cp -a old/volumes/*_copied big/volumes",
+    );
+    server.mount_disk();
+    server.run("systemctl start skiff-server");
+    server.wait_for("skiff kubectl scale deployment recreated --replicas 1", "scaled");
+    for name in ["kept", "recreated"] {
+        server.wait_for(
+            &format!("skiff why deployment/{name}"),
+            "is another directory than before, and has no files",
+        );
+    }
+    server.wait_for_table("copied", "rows");
+    assert_eq!(server.run("find big -name table | wc -l"), "1");
+
+    // The data comes back for one, and the other starts afresh by the command that `why` prints.
+    server.run("cp -a old/volumes/*_kept next; mv big/volumes/*_kept half; mv next big/volumes/$(basename old/volumes/*_kept)");
+    server.wait_for_table("kept", "rows");
+    let advice = server.wait_for("skiff why pvc/recreated", "Bring the data back…kubectl annotate");
+    let (_, command) = advice.split_once(": kubectl ").expect("a command");
+    server.run(&format!("skiff kubectl {}", command.lines().next().expect("a line")));
+    server.wait_for_table("recreated", "new");
+
+    // The copy is now the volume, which its pod may empty.
+    server.run(
+        "skiff kubectl exec deployment/copied -- busybox rm /data/table; skiff kubectl delete pod -l app=copied",
+    );
+    server.wait_for_table("copied", "new");
+}
+
+#[test]
 fn a_server_starts_neither_on_an_outdated_copy_nor_on_another_disk() {
     let network = Cluster::machine("other-disk", Form::Server);
     network.prepare();

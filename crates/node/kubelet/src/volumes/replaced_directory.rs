@@ -1,0 +1,114 @@
+//! Notices a volume's directory that has been replaced by one without files, as an interrupted copy to another disk leaves it.
+//!
+//! A directory is known by its birth time, which a rename and a remount keep, and which no copy can set. So a pod may empty its
+//! volume, and a complete copy is accepted by itself.
+
+use std::collections::VecDeque;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+
+use jiff::Timestamp;
+use offload::PathExt;
+use offload::fs::DirEntry;
+
+/// With more directories than this before the first file, a tree counts as one without files.
+const MAX_DIRECTORIES: usize = 100_000;
+/// A copy that has written nothing for this long counts as complete.
+const QUIET_SECONDS: u64 = 10;
+
+/// What is known of the directory that a volume has used. Times are in Unix seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum UsedDirectory {
+    BornAt(i64),
+    /// Its birth time was not recorded, but it existed then.
+    ExistedAt(i64),
+}
+
+/// When a directory was created. `None` for anything else, and on a file system that does not keep that time.
+pub(super) fn birth_time(path: &Path) -> Option<Timestamp> {
+    let metadata = path.stat().ok().filter(offload::fs::Metadata::is_dir)?;
+    let second = Timestamp::try_from(metadata.created().ok()?).ok()?.as_second();
+    // The API's times have whole seconds.
+    Timestamp::from_second(second).ok()
+}
+
+/// Whether `path` is another directory than the one that was used, and has no file in it.
+pub(super) fn is_replaced_without_files(path: &Path, used: UsedDirectory) -> io::Result<bool> {
+    // rsync creates links and devices together with the directories, before it copies any data.
+    let is_file = |entry: &DirEntry| Ok(entry.file_type()?.is_file());
+    Ok(is_replaced(path, used) && !offload::in_place(|| any_entry(path, &is_file))?)
+}
+
+/// Whether `path` is another directory than the one that was used, and something in it has just been written, as by a copy that
+/// is being resumed.
+pub(super) fn is_replaced_and_changing(path: &Path, used: UsedDirectory, now: Timestamp) -> io::Result<bool> {
+    let is_recent = |entry: &DirEntry| match offload::fs::symlink_metadata(entry.path()) {
+        Ok(metadata) => Ok(metadata.ctime().abs_diff(now.as_second()) < QUIET_SECONDS),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
+        Err(error) => Err(error),
+    };
+    Ok(is_replaced(path, used) && offload::in_place(|| any_entry(path, &is_recent))?)
+}
+
+pub(super) fn is_replaced(path: &Path, used: UsedDirectory) -> bool {
+    birth_time(path).is_some_and(|born| match used {
+        UsedDirectory::BornAt(second) => born.as_second() != second,
+        UsedDirectory::ExistedAt(second) => born.as_second() > second,
+    })
+}
+
+/// Whether an entry of a tree matches. No link is followed.
+fn any_entry(root: &Path, matches: &dyn Fn(&DirEntry) -> io::Result<bool>) -> io::Result<bool> {
+    let mut pending = VecDeque::from([root.to_owned()]);
+    let mut found = 0;
+    while let Some(directory) = pending.pop_front() {
+        let entries = match directory.entries() {
+            // Such as `lost+found` without root, or what a running pod has just removed.
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::NotFound) => {
+                continue;
+            }
+            entries => entries?,
+        };
+
+        for entry in entries {
+            let entry = entry?;
+            if matches(&entry)? {
+                return Ok(true);
+            }
+            if entry.file_type()?.is_dir() && found < MAX_DIRECTORIES {
+                found += 1;
+                pending.push_back(entry.path());
+            }
+        }
+    }
+    Ok(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_another_directory_without_files_counts() {
+        let volume = tempfile::tempdir().expect("a directory");
+        std::fs::create_dir_all(volume.path().join("base/1")).expect("directories");
+        std::os::unix::fs::symlink("/etc/passwd", volume.path().join("link")).expect("a link");
+        let born = birth_time(volume.path()).expect("the file system keeps birth times").as_second();
+        let counts = |used| is_replaced_without_files(volume.path(), used).expect("readable");
+
+        assert!(!counts(UsedDirectory::BornAt(born)) && !counts(UsedDirectory::ExistedAt(born)));
+        assert!(counts(UsedDirectory::BornAt(born - 1)) && counts(UsedDirectory::ExistedAt(born - 1)));
+        assert!(counts(UsedDirectory::BornAt(born + 1)), "a copy that was made on a clock that is behind");
+
+        std::fs::write(volume.path().join("base/1/table"), "rows").expect("a file");
+        assert!(!counts(UsedDirectory::BornAt(born - 1)));
+
+        let written = volume.path().join("base/1/table").stat().expect("a file").ctime();
+        let is_changing_at = |second| {
+            let now = Timestamp::from_second(second).expect("a time");
+            is_replaced_and_changing(volume.path(), UsedDirectory::BornAt(born - 1), now).expect("readable")
+        };
+        assert!(is_changing_at(written + 9) && !is_changing_at(written + 10));
+    }
+}

@@ -164,25 +164,43 @@ async fn a_service_may_have_more_node_ports_than_a_transaction_has_operations() 
     assert_eq!(all.into_iter().collect::<BTreeSet<_>>(), (30000..30600).collect(), "none has leaked");
 }
 
-/// Only people get the last known state, and they get all of it: further pages would need the store.
-async fn machines_get_errors(stale: &Replica) {
-    let namespaces = stale.must("GET", "/api/v1/namespaces?limit=1", None).await;
+/// The last known state comes whole, since further pages would need the store, and only to those who may have it.
+async fn only_administrators_get_the_last_known_state(stale: &Replica) {
+    let namespaces = stale.must("GET", "/last-known/api/v1/namespaces?limit=1", None).await;
     assert!(
         namespaces["items"][1].is_object() && namespaces["metadata"]["continue"].is_null(),
         "{namespaces}"
     );
-    let machines = [
-        UserInfo::new("system:node:a", &["system:nodes"]),
-        UserInfo::new("system:kube-scheduler", &[]),
-        UserInfo::new("system:serviceaccount:default:operator", &["system:serviceaccounts"]),
-        apiserver::gate::service_lb(),
+
+    // The gate allows everything, so this user is an administrator by rules that may be out of date.
+    let bound = UserInfo::new("ann", &[]);
+    let master = UserInfo::new("admin", &["system:masters"]);
+    let node = UserInfo::new("system:node:a", &["system:nodes"]);
+    let secret = "/api/v1/namespaces/default/secrets/m";
+    let cases = [
+        (&bound, format!("/last-known{MAPS}/m"), 200),
+        (&bound, format!("/last-known{MAPS}?watch=true"), 200),
+        (&bound, format!("/last-known{MAPS}/newer"), 500),
+        (&bound, format!("/last-known{secret}"), 500),
+        (&bound, format!("{secret}?resourceVersion=0"), 500),
+        (&bound, format!("{MAPS}/m?history=true"), 500),
+        (&bound, "/api/v1/namespaces/default/pods/p/exec?command=sh&stdout=true".to_owned(), 500),
+        (&bound, "/last-known/api/v1/namespaces/default/pods/p/proxy/".to_owned(), 500),
+        (&master, format!("/last-known{secret}"), 200),
+        (&master, secret.to_owned(), 500),
+        (&master, format!("{MAPS}?watch=true"), 500),
+        (&node, format!("/last-known{MAPS}"), 500),
+        (&node, format!("{secret}?resourceVersion=0"), 200),
     ];
-    let paths = [format!("{MAPS}/m"), MAPS.to_owned(), format!("{MAPS}?watch=true")];
-    let requests = machines.iter().flat_map(|user| paths.iter().map(move |path| (user, path)));
-    let checks = requests.map(|(user, path)| async move {
-        let (parts, body) = request("GET", path, None).into_parts();
+
+    let checks = cases.map(|(user, path, expected)| async move {
+        let (parts, body) = request("GET", &path, None).into_parts();
         let response = stale.0.call(user.clone(), http::Request::from_parts(parts, body.into())).await;
-        assert_eq!(response.status(), 500, "{} {path}", user.name);
+        assert_eq!(response.status(), expected, "{} {path}", user.name);
+        if expected == 500 {
+            let (_, status) = read(response).await;
+            assert!(status.to_string().contains("has no quorum"), "{} {path}: {status}", user.name);
+        }
     });
     futures::future::join_all(checks).await;
 }
@@ -208,9 +226,13 @@ async fn without_quorum(strict: &Replica, stale: &Replica) {
         assert_eq!(replica.send("GET", "/livez", None).await.0, 200, "a restart would not help");
     }
     for path in [format!("{MAPS}/m"), MAPS.to_owned()] {
-        let (code, status) = strict.send("GET", &path, None).await;
-        assert_eq!(code, 500, "{status}");
-        let response = stale.call("GET", &path, None).await;
+        let (code, status) = strict.send("GET", &format!("/last-known{path}"), None).await;
+        assert!(code == 500 && !status.to_string().contains("/last-known"), "{status}");
+        let (code, status) = stale.send("GET", &path, None).await;
+        assert!(code == 500 && status.to_string().contains("/last-known"), "{status}");
+
+        let response = stale.call("GET", &format!("/last-known{path}"), None).await;
+        assert!(response.headers().contains_key("skiff-last-known"), "{path}");
         assert_eq!(response.status(), 200, "{path}");
         let warning = response.headers()["warning"].to_str().expect("text");
         assert!(warning.starts_with("299 - ") && warning.contains("may be out of date"), "{warning}");
@@ -224,6 +246,9 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     let strict = Replica::new(&etcd, 1, Config::default()).await;
     let stale = Replica::new(&etcd, 2, config).await;
     strict.must("POST", MAPS, Some(&map("m"))).await;
+    strict
+        .must("POST", "/api/v1/namespaces/default/secrets", Some(&json!({"metadata": {"name": "m"}})))
+        .await;
     stale.must("GET", MAPS, None).await;
     let mut watches =
         [strict.watch(&format!("{MAPS}?watch=true")).await, stale.watch(&format!("{MAPS}?watch=true")).await];
@@ -233,7 +258,7 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     etcd.kill(0);
     etcd.kill(1);
     without_quorum(&strict, &stale).await;
-    machines_get_errors(&stale).await;
+    only_administrators_get_the_last_known_state(&stale).await;
     etcd.run(0);
     etcd.run(1);
     let begin = Instant::now();
@@ -241,7 +266,7 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
         assert!(begin.elapsed() < WRITE_TIMEOUT, "{:?} to resume", begin.elapsed());
     }
     assert_eq!(strict.send("GET", "/readyz", None).await.0, 200);
-    let response = stale.call("GET", MAPS, None).await;
+    let response = stale.call("GET", &format!("/last-known{MAPS}"), None).await;
     assert_eq!((response.status().as_u16(), response.headers().get("warning")), (200, None));
     for events in &mut watches {
         // The abandoned write may have happened; a list or watch shows whether it did.

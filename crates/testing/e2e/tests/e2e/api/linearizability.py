@@ -51,8 +51,7 @@ class Client:
             self.connection.close()
             self.connection = None
             return "unknown", None
-        # A read with this warning makes no claim to be current.
-        if "no quorum" in response.getheader("Warning", "") or NOT_WRITTEN in found.get("message", ""):
+        if NOT_WRITTEN in found.get("message", ""):
             return "failed", None
         return {200: "ok", 201: "ok", 404: "absent", 409: "conflict", 429: "failed"}.get(response.status, "unknown"), found
 

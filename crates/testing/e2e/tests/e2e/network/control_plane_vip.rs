@@ -102,7 +102,7 @@ fn the_address_moves_to_a_healthy_server_with_and_without_a_quorum() {
     let killed = plane.wait_for_holder(None);
     plane.signal(killed, SERVER_PROCESS, "KILL");
     plane.wait_for_holder(Some(killed));
-    plane.wait_for_success(VIP, "get --raw /api/v1/nodes/skiff-node");
+    plane.wait_for_success(VIP, "get --raw /last-known/api/v1/nodes/skiff-node");
 }
 
 fn an_agent_joins_and_keeps_services_off_the_address(plane: &ControlPlane<'_>) {

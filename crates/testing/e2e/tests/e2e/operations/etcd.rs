@@ -175,16 +175,20 @@ fn two_of_three_are_lost(cluster: &LocalCluster, writer: &mut Writer) {
         }
     }
     for path in [&one, MAPS] {
-        let printed = reply(&Api { cluster, node: Some(STRICT) }, path);
+        let printed = reply(&api, path);
         assert!(printed.contains(" 500"), "a consistent read gets an error: {printed}");
+        let path = &format!("/last-known{path}");
+        let printed = reply(&Api { cluster, node: Some(STRICT) }, path);
+        assert!(printed.contains(" 500"), "the flag turns the last known state off: {printed}");
         let printed = reply(&api, path);
         let warned = printed
             .to_lowercase()
             .contains("\nwarning: 299 - \"the store has no quorum: this is the last known");
         assert!(printed.contains(" 200") && printed.contains(&first) && warned, "{printed}");
     }
-    let printed = reply(&api, &format!("{MAPS}/created-elsewhere"));
+    let printed = reply(&api, &format!("/last-known{MAPS}/created-elsewhere"));
     assert!(printed.contains(" 500"), "the last known state cannot show that an object is absent: {printed}");
+    tools_read_the_last_known_state(cluster, &first);
     let node = "exec curl -s --max-time 20 --cacert /var/lib/skiff/server/tls/ca.pem \
                 --cert /var/lib/skiff/server/tls/kubelet.pem https://127.0.0.1:6443/api/v1/nodes/node-1";
     let printed = cluster.on("node-1", node).expect("a response");
@@ -210,6 +214,22 @@ fn two_of_three_are_lost(cluster: &LocalCluster, writer: &mut Writer) {
     eprintln!("everything goes on {:?} after the quorum came back", healed.elapsed());
     assert_eq!(pids(), before, "nothing crashed");
     writer.check(&through);
+}
+
+/// Stock kubectl does so with the flag that its error names, and `why` by itself.
+fn tools_read_the_last_known_state(cluster: &LocalCluster, name: &str) {
+    let kubeconfig = "--kubeconfig /var/lib/skiff/server/cred/admin.kubeconfig";
+    let skiff = format!("/proc/$(pgrep --oldest -f \"{SERVER}\")/exe");
+    let get = format!("exec kubectl {kubeconfig} get configmap {name}");
+
+    let error = cluster.on("node-1", &get).expect_err("a plain read fails");
+    let flag = error.split_whitespace().find(|word| word.starts_with("--server=")).expect(&error);
+    let printed = cluster.on("node-1", &format!("{get} {flag} 2>&1")).expect("the last known state");
+    assert!(printed.contains(name) && printed.contains("Warning: the store has no quorum"), "{printed}");
+
+    let why = format!("exec {skiff} why configmap/{name} {kubeconfig}");
+    let printed = cluster.on("node-1", &why).expect("an explanation");
+    assert!(printed.contains("this is the last known state"), "{printed}");
 }
 
 fn the_leader_is_cut_off(cluster: &LocalCluster, writer: &mut Writer) {

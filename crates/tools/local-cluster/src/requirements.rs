@@ -48,7 +48,7 @@ pub fn check_machine(layout: &Layout, description: &Description) -> Result<()> {
     if let Err(error) = host::access::check_writable(existing) {
         bail!("cannot write to {}: {error}; choose another --data-dir", existing.display());
     }
-    if description.container_runtime.as_deref() == Some("builtin") {
+    if description.container_runtime.as_deref() != Some("containerd") {
         let kind = host::mount::filesystem_of(existing)?;
         ensure!(
             !matches!(kind.as_str(), "cifs" | "ecryptfs" | "nfs" | "nfs4" | "overlay"),
@@ -112,7 +112,6 @@ pub fn check_owner(layout: &Layout) -> Result<()> {
 fn check_programs(description: &Description) -> Result<()> {
     let runtime = match description.container_runtime.as_deref() {
         Some("containerd") => preflight::Runtime::Containerd,
-        // Without the flag, nodes use containerd only if nothing that it needs is missing.
         _ => preflight::Runtime::Builtin { oci_programs: Vec::new() },
     };
     let findings = preflight::check_local_cluster(description.servers > 1, runtime);

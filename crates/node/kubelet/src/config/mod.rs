@@ -283,6 +283,14 @@ impl Config {
         self.managed_runtime() == Some(RuntimeKind::Builtin)
     }
 
+    /// What container IDs begin with, if not the name that the runtime reports.
+    pub(crate) fn container_id_prefix(&self, runtime_name: &str) -> Option<String> {
+        // Log collectors choose their parser by it, and the built-in runtime writes containerd's format.
+        let is_builtin = runtime_name == RuntimeKind::Builtin.cri_name();
+        let default = is_builtin.then(|| RuntimeKind::Containerd.cri_name().to_owned());
+        self.reported_runtime_name.clone().or(default)
+    }
+
     /// Whether the kubelet runs a runtime that reads the CNI configuration in the data directory.
     pub(crate) fn reads_own_cni_directory(&self) -> bool {
         self.managed_runtime().is_some() && !self.external_cni

@@ -18,7 +18,7 @@ pub enum RuntimeKind {
 }
 
 impl RuntimeKind {
-    /// The name that the runtime reports, which also prefixes its container IDs.
+    /// The name that the runtime reports.
     pub(crate) const fn cri_name(self) -> &'static str {
         match self {
             Self::Builtin => "skiff",

@@ -74,6 +74,11 @@ impl ContainerdAdditions {
         Ok(additions)
     }
 
+    /// Whether there are drop-ins below `data_dir`. [`Self::read`] reports those that cannot be read.
+    pub(crate) fn has_drop_ins(data_dir: &Path) -> bool {
+        drop_ins::read(data_dir).is_ok_and(|settings| !settings.is_empty())
+    }
+
     /// A digest of the drop-ins below `data_dir`, or of the error in reading them.
     pub fn drop_in_digest(data_dir: &Path) -> String {
         let settings: Result<Document, String> = match drop_ins::read(data_dir) {

@@ -528,8 +528,8 @@ impl Kubelet {
         Ok(NodeInfo {
             facts: NodeFacts {
                 addresses: addresses.iter().map(ToString::to_string).collect(),
+                reported_runtime_name: config.container_id_prefix(&runtime_name),
                 runtime_name,
-                reported_runtime_name: config.reported_runtime_name.clone(),
                 unsafe_sysctls: config.allowed_unsafe_sysctls.clone(),
                 app_armor: host::kernel_features::has_app_armor(),
                 selinux: host::kernel_features::has_container_selinux(),

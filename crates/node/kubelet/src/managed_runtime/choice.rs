@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use super::{daemon_of, is_pod_process, runtime_socket};
 use crate::builtin_runtime::POD_STATE_DIRS;
 use crate::config::{Config, RuntimeKind};
-use crate::containerd::{self, Layout};
+use crate::containerd::Layout;
+use crate::containerd_config::ContainerdAdditions;
 use crate::paths::agent_dir_in;
 use crate::runtime_daemon::{DaemonError, write_private};
 
@@ -98,7 +99,8 @@ fn remembered_runtime(data_dir: &Path) -> Result<Option<RuntimeKind>, DaemonErro
 pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonError> {
     Ok(match remembered_runtime(&config.data_dir)? {
         Some(remembered) => remembered,
-        None if containerd::programs::are_installed(config) => RuntimeKind::Containerd,
+        // No other runtime could apply them.
+        None if ContainerdAdditions::has_drop_ins(&config.data_dir) => RuntimeKind::Containerd,
         None => RuntimeKind::Builtin,
     })
 }
@@ -194,11 +196,22 @@ pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn a_new_node_with_drop_ins_uses_containerd() {
+        let data = tempfile::tempdir().expect("a directory");
+        let drop_ins = data.path().join("agent/etc/containerd/config.toml.d");
+        std::fs::create_dir_all(&drop_ins).expect("a directory");
+        let config = Config::new("node-1", data.path());
+        assert_eq!(default_runtime(&config).expect("no drop-in"), RuntimeKind::Builtin);
+
+        std::fs::write(drop_ins.join("a.toml"), "oom_score = 1\n").expect("a file");
+        assert_eq!(default_runtime(&config).expect("a drop-in"), RuntimeKind::Containerd);
+    }
+
     #[tokio::test]
     async fn a_node_stays_on_its_runtime() {
         let data = tempfile::tempdir().expect("a directory");
         let mut config = Config::new("node-1", data.path());
-        config.managed.containerd = "/no/containerd".into();
         assert_eq!(default_runtime(&config).expect("a new node"), RuntimeKind::Builtin);
         std::fs::create_dir_all(Layout::under(data.path()).directory).expect("a directory");
         assert_eq!(default_runtime(&config).expect("an upgraded node"), RuntimeKind::Containerd);

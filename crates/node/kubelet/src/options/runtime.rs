@@ -10,8 +10,7 @@ use crate::managed_runtime::choice;
 /// The container runtime flags of a node.
 #[derive(Args, Clone, Debug)]
 pub struct RuntimeFlags {
-    /// Container runtime to run, which the node remembers; a new node defaults to containerd if that is installed with
-    /// runc and the CNI plugins, and otherwise to builtin
+    /// Container runtime to run, which the node remembers; a new node defaults to builtin, unless it has containerd drop-ins
     #[arg(long, value_enum, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME")]
     pub container_runtime: Option<RuntimeKind>,
     /// OCI runtime, such as runc or crun, with which the built-in runtime starts pods that have no RuntimeClass
@@ -26,14 +25,14 @@ pub struct RuntimeFlags {
     /// Give the devices of device plugins, and raw block volumes, to a container's runAsUser and runAsGroup
     #[arg(long)]
     pub nonroot_devices: bool,
-    /// Name that container IDs and the Node's runtime version begin with, for tools that only know containerd://; it changes
-    /// nothing else
+    /// Name that container IDs and the Node's runtime version begin with; by default the built-in runtime's are containerd
+    /// and skiff
     #[arg(long, value_name = "NAME", value_parser = parse_runtime_name)]
     pub reported_runtime_name: Option<String>,
 }
 
 impl RuntimeFlags {
-    /// The runtime that the node would run. `config` must have its data directory and pod network.
+    /// The runtime that the node would run. `config` must have its data directory.
     pub fn choose(&self, config: &Config) -> Result<RuntimeKind> {
         match self.container_runtime {
             Some(kind) => Ok(kind),

@@ -96,7 +96,7 @@ struct Settings {
     /// Flag for every kubelet, such as max-pods=200
     #[arg(long = "kubelet-arg", value_name = "NAME=VALUE", allow_hyphen_values = true)]
     kubelet_args: Vec<String>,
-    /// Container runtime of the nodes; root's default is containerd if that is installed with runc and the CNI plugins
+    /// Container runtime of the nodes; by default builtin
     #[arg(long, env = "SKIFF_CONTAINER_RUNTIME", value_name = "RUNTIME", value_parser = RUNTIMES)]
     container_runtime: Option<String>,
     /// Pod network backend: vxlan (the default), direct, auto, or none for a CNI plugin that you install

@@ -165,7 +165,7 @@ impl Cluster {
         // The built-in runtime is much cheaper. A test that runs in each form thus also runs on each runtime.
         let runtime = match form {
             Form::Server => Runtime::Builtin.unless_overridden(),
-            Form::Components => Runtime::Unset.unless_overridden(),
+            Form::Components => Runtime::Containerd.unless_overridden(),
         };
         Cluster { form, runtime, name, holder, state, program: binary(), programs, tenancy: None }
     }

@@ -37,7 +37,7 @@ impl Runtime {
         }
     }
 
-    /// What its container IDs and its version begin with.
+    /// What its version begins with.
     pub fn scheme(self) -> &'static str {
         if self == Self::Builtin { "skiff://" } else { "containerd://" }
     }

@@ -170,9 +170,13 @@ fn a_node_keeps_its_runtime_until_it_is_stopped_and_told_otherwise() {
         cluster.wait_for_server();
     };
     let wait_until_running_on = |runtime: Runtime| {
+        let version = ".status.nodeInfo.containerRuntimeVersion";
+        cluster.wait_for(90, "node skiff-node", version, |version| version.starts_with(runtime.scheme()));
+        until(90, "the container runs", || cluster.try_kubectl("exec app -- true").is_ok());
+
+        // Log collectors know no other form.
         let id = ".status.containerStatuses[0].containerID";
-        cluster.wait_for(90, "pod app", id, |id| id.starts_with(runtime.scheme()));
-        until(60, "the container runs", || cluster.try_kubectl("exec app -- true").is_ok());
+        cluster.wait_for(90, "pod app", id, |id| id.starts_with("containerd://"));
     };
     let assert_change_is_refused = |runtime: &str| {
         cluster.kill_control_plane();
@@ -181,21 +185,27 @@ fn a_node_keeps_its_runtime_until_it_is_stopped_and_told_otherwise() {
         assert!(error.contains("has containers. Run `skiff stop"), "{error}");
     };
 
+    // containerd is installed.
     start("");
     run_pod(&cluster, "app", "", "exec sleep 3600");
-    wait_until_running_on(Runtime::Containerd);
-    manage_images(&cluster);
-    assert_change_is_refused("builtin");
-
-    stop_node(&cluster);
-    start("--container-runtime builtin");
     wait_until_running_on(Runtime::Builtin);
     manage_images(&cluster);
     assert!(skiff(&cluster, "ctr version").expect_err("no containerd").contains("skiff images"));
     assert_change_is_refused("containerd");
 
     stop_node(&cluster);
+    start("--container-runtime containerd");
+    wait_until_running_on(Runtime::Containerd);
+    manage_images(&cluster);
+    assert_change_is_refused("builtin");
+
+    stop_node(&cluster);
     start("");
+    wait_until_running_on(Runtime::Containerd);
+    cluster.process(Runtime::Builtin.daemon()).expect_err("the built-in runtime is not started again");
+
+    stop_node(&cluster);
+    start("--container-runtime builtin");
     wait_until_running_on(Runtime::Builtin);
     cluster.process(Runtime::Containerd.daemon()).expect_err("containerd is not started again");
 
@@ -306,7 +316,7 @@ fn external_oci_runtimes_are_the_default_or_a_runtime_class() {
         let id = cluster
             .kubectl(&format!("get pod {name} -o jsonpath='{{.status.containerStatuses[0].containerID}}'"));
         let callers = cluster
-            .inside(&format!("cd {programs} && grep -l {} *.calls", id.trim_start_matches("skiff://")));
+            .inside(&format!("cd {programs} && grep -l {} *.calls", id.trim_start_matches("containerd://")));
         assert_eq!(callers, format!("{name}.calls"));
     }
     cluster.kubectl("delete pods --all --timeout=60s");

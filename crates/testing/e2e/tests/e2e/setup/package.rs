@@ -140,7 +140,7 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
         let page = cluster.try_inside(&format!("curl -s --max-time 2 http://{NODE}:30080/"));
         page.is_ok_and(|page| page.contains("Hello from Skiff"))
     });
-    assert!(cluster.inside(&format!("{skiff} ctr containers list")).contains("nginx"));
+    assert!(cluster.inside(&format!("{skiff} images list")).contains("nginx"));
     assert!(cluster.inside(&format!("{skiff} kubectl --help")).contains("kubectl controls"));
 
     // As the package's postinst does on a machine with systemd.

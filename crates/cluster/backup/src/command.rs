@@ -4,25 +4,30 @@ use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use api_machinery::clock::{self, rfc3339};
 use clap::{Arg, Args, Subcommand};
 use datastore::DatastoreFlags;
 use offload::PathExt;
 use offload::fs::File;
+use settings::command_line::CommandLine;
 use settings::config_file::ConfigFileFlags;
-use small_code::StableSort;
+use settings::recorded::Recorded;
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::{self, FORMAT};
-use crate::flags::{StorageFlags, parse_name};
+use crate::flags::{StorageFlags, check_s3_is_complete, parse_name};
+use crate::in_repository::{self, LATEST};
+use crate::record::{GivenFlags, ServerRecord};
+use crate::repository::{Location, Store};
+use crate::retention::Pruned;
 use crate::s3::Bucket;
 use crate::save::Installation;
 use crate::space::lacks_space;
-use crate::support::{print_line, run_interruptibly};
-use crate::{directory, restore};
+use crate::support::{format_unix_time, print_line, run_interruptibly};
+use crate::{directory, listing, restore};
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
-const ALIASES: [&str; 20] = [
+const ALIASES: [&str; 21] = [
+    "allow-plaintext",
     "dir",
     "passphrase-file",
     "s3",
@@ -51,18 +56,20 @@ const ALIASES: [&str; 20] = [
 pub struct SnapshotFlags {
     #[command(flatten)]
     config: ConfigFileFlags,
-    /// Data directory of the server
+    /// Data directory of the server; the installed service's takes the place of the default
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
     data_dir: PathBuf,
-    /// Node name in the names of snapshots; defaults to the hostname
+    /// Node name in the names of snapshots; defaults to the server's
     #[arg(long)]
     node_name: Option<String>,
     #[command(flatten)]
-    storage: StorageFlags,
+    storage: Recorded<StorageFlags>,
     #[command(flatten)]
     datastore: DatastoreFlags,
     #[command(subcommand)]
     command: SnapshotCommand,
+    #[arg(skip)]
+    given: GivenFlags,
 }
 
 fn share_with_subcommands(flag: Arg) -> Arg {
@@ -86,17 +93,17 @@ enum SnapshotCommand {
         #[arg(long, default_value = "on-demand", value_parser = parse_name)]
         name: String,
     },
-    /// List the snapshots in the snapshot directory and in S3
+    /// List the snapshots in the snapshot directory, in S3 and in the volume repository
     #[command(visible_aliases = ["ls", "l"])]
     List,
     /// Check that a snapshot is complete and undamaged
     Verify {
-        /// Path of a snapshot, or its name in the snapshot directory or in S3
+        /// Path of a snapshot, its name in `skiff snapshot list`, or latest-in-repository
         snapshot: PathBuf,
     },
     /// Restore a snapshot into a stopped server's data directory, and with --datastore-endpoint into an empty etcd
     Restore {
-        /// Path of a snapshot, or its name in the snapshot directory or in S3
+        /// Path of a snapshot, its name in `skiff snapshot list`, or latest-in-repository
         snapshot: PathBuf,
         /// Replace the cluster in the data directory; its files are kept in DATA_DIR/server/replaced-TIME
         #[arg(long)]
@@ -105,13 +112,13 @@ enum SnapshotCommand {
         #[arg(long, value_name = "FILE", conflicts_with = "force")]
         only: Vec<PathBuf>,
     },
-    /// Delete snapshots from the snapshot directory and from S3
+    /// Delete snapshots from the snapshot directory, from S3 and from the volume repository
     Delete {
         /// Names of snapshots
         #[arg(required = true, value_parser = parse_name)]
         names: Vec<String>,
     },
-    /// Delete this node's snapshots of one name beyond the retention
+    /// Delete the snapshots of one name that this cluster has taken on this node, beyond the retention
     Prune {
         /// First part of the snapshots' names
         #[arg(long, default_value = "on-demand", value_parser = parse_name)]
@@ -119,34 +126,84 @@ enum SnapshotCommand {
     },
 }
 
+/// Finds the `--data-dir` of this machine's service. The binary provides this, since it knows the installer.
+pub type ServiceDataDir = fn() -> Result<Option<PathBuf>>;
+
 /// Runs the subcommand.
-pub async fn run(flags: SnapshotFlags, shutdown: CancellationToken) -> Result<()> {
+pub async fn run(
+    mut flags: SnapshotFlags,
+    service_data_dir: ServiceDataDir,
+    shutdown: CancellationToken,
+) -> Result<()> {
+    if !flags.given.overrides_server("data-dir")
+        && let Some(data_dir) = service_data_dir()?
+    {
+        flags.data_dir = data_dir;
+    }
     run_interruptibly(shutdown, Box::new(move || run_blocking(flags))).await
 }
 
+impl SnapshotFlags {
+    /// Notes which flags were typed or come from the environment. Only those override the running server's.
+    pub fn note_sources(&mut self, line: &CommandLine) {
+        let definitions = SnapshotFlags::augment_args(clap::Command::new("flags"));
+        for name in definitions.get_arguments().filter_map(Arg::get_long) {
+            if line.given(name).is_some() {
+                self.given.0.insert(name.to_owned());
+            }
+        }
+    }
+
+    /// The data directory's installation, with the settings of the server that runs on it, or that last did.
+    fn installation(&self) -> Result<Installation> {
+        let data_dir = std::path::absolute(&self.data_dir).context("--data-dir")?;
+        let record = ServerRecord::read(&data_dir).unwrap_or_default();
+        let is_running = record.is_running();
+        let has_precedence = |name: &str| self.given.has_precedence(name, is_running);
+
+        let mut storage = record.complete(&self.storage, &has_precedence)?;
+        storage.make_directory_absolute()?;
+
+        let node = match (self.node_name.clone(), record.node) {
+            (Some(own), _) if has_precedence("node-name") => own,
+            (_, Some(name)) | (Some(name), None) => name,
+            (None, None) => {
+                host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase()
+            }
+        };
+        let node = parse_name(&node).map_err(|error| anyhow!("--node-name: {error}"))?;
+        Ok(Installation { data_dir, node, datastore: self.datastore.clone(), storage })
+    }
+}
+
+/// Refuses settings that the subcommand would ignore.
+fn check_settings(flags: &SnapshotFlags, installation: &Installation) -> Result<()> {
+    match &flags.command {
+        // A file needs none, and on a new machine config.yaml may have only a part of them.
+        SnapshotCommand::Restore { snapshot, .. } | SnapshotCommand::Verify { snapshot }
+            if snapshot.is_present() =>
+        {
+            return Ok(());
+        }
+        SnapshotCommand::Save { .. } | SnapshotCommand::Prune { .. } => ensure!(
+            !flags.given.0.contains("volume-backup-repository"),
+            "--volume-backup-repository: only the server saves and prunes snapshots there; `skiff volume backup` has it take one"
+        ),
+        _ => {}
+    }
+    check_s3_is_complete(&installation.storage)
+}
+
 fn run_blocking(flags: SnapshotFlags) -> Result<()> {
-    let node = match flags.node_name {
-        Some(name) => name,
-        None => host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase(),
-    };
-    let installation = Installation {
-        data_dir: std::path::absolute(&flags.data_dir).context("--data-dir")?,
-        node: parse_name(&node).map_err(|error| anyhow!("--node-name: {error}"))?,
-        datastore: flags.datastore,
-        storage: flags.storage.absolute()?,
-    };
+    let installation = flags.installation()?;
+    check_settings(&flags, &installation)?;
     if !matches!(flags.command, SnapshotCommand::List | SnapshotCommand::Verify { .. }) {
         data_dir::ownership::refuse_foreign(&installation.data_dir)?;
     }
 
-    let s3 = &installation.storage.s3;
-    if s3.etcd_s3_bucket.is_some() && !s3.etcd_s3 && !matches!(flags.command, SnapshotCommand::Save { .. }) {
-        tracing::warn!("--etcd-s3-bucket has no effect without --etcd-s3");
-    }
-
     match flags.command {
         SnapshotCommand::Save { file, name } => save(&installation, file, &name),
-        SnapshotCommand::List => list(&installation),
+        SnapshotCommand::List => listing::list(&installation),
         SnapshotCommand::Verify { snapshot } => verify(&installation, &snapshot),
         SnapshotCommand::Restore { snapshot, force, only } => {
             let mut file = open_snapshot(&installation, &snapshot)?;
@@ -158,16 +215,15 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
             restored.with_context(|| format!("cannot restore {}", snapshot.display()))
         }
         SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
-        SnapshotCommand::Prune { name } => {
-            let mut removed = |location: String| print_line(&format!("deleted {location}"));
-            installation.prune_directory(&name, "", &mut removed)?;
-            installation.prune_bucket(&name, "", &mut removed)
-        }
+        SnapshotCommand::Prune { name } => prune(&installation, &name),
     }
 }
 
 fn save(installation: &Installation, file: Option<PathBuf>, name: &str) -> Result<()> {
-    installation.check()?;
+    if let Some(bucket) = Bucket::new(&installation.storage.s3)? {
+        installation.check_upload(&bucket)?;
+    }
+
     let path = match file {
         Some(file) => std::path::absolute(file)?,
         None => installation.next_path(name),
@@ -198,15 +254,61 @@ fn suggest_another_disk(error: anyhow::Error) -> anyhow::Error {
     error
 }
 
-/// Opens a snapshot by its path, or by its name in the directory or the bucket.
+/// A snapshot in the volume repository.
+struct InRepository {
+    repository: Store,
+    path: String,
+    location: String,
+    is_newest: bool,
+}
+
+fn find_in_repository(installation: &Installation, name: &str) -> Result<Option<InRepository>> {
+    if name != LATEST && !in_repository::is_name(name) {
+        return Ok(None);
+    }
+    let Some(location) = Location::of(&installation.storage)? else {
+        ensure!(name != LATEST, "{LATEST} requires --volume-backup-repository");
+        return Ok(None);
+    };
+
+    let repository = location.open()?;
+    let entries = in_repository::list(&repository)?;
+    let Some(position) = entries.iter().position(|entry| name == LATEST || entry.name == name) else {
+        ensure!(
+            name != LATEST,
+            "{} has no snapshot of a cluster; check the address, and mount its disk",
+            location.name()
+        );
+        return Ok(None);
+    };
+
+    let path = in_repository::path_of(&entries[position].name);
+    let location = format!("{}/{path}", location.name());
+    Ok(Some(InRepository { repository, path, location, is_newest: position == 0 }))
+}
+
+fn open_file(path: &Path) -> Result<File> {
+    ensure!(!path.is_directory(), "{} is a directory", path.display());
+    File::open(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
+/// Opens a snapshot by its path, or by its name in the directory, the repository or the bucket.
 fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
     let text = snapshot.to_string_lossy();
     let is_name = parse_name(&text).is_ok() && !snapshot.is_present();
     let local = if is_name { installation.directory().join(snapshot) } else { snapshot.to_owned() };
-    let is_remote = text.starts_with("s3://") || (is_name && !local.is_present() && installation.uses_s3());
-    if !is_remote {
-        ensure!(!local.is_directory(), "{} is a directory", local.display());
-        return File::open(&local).with_context(|| format!("cannot read {}", local.display()));
+    let is_elsewhere = is_name && !local.is_present();
+
+    if is_elsewhere && let Some(found) = find_in_repository(installation, &text)? {
+        print_line(&format!("reading {}", found.location));
+        return match &found.repository {
+            Store::Directory(root) => open_file(&root.join(&found.path)),
+            Store::S3(bucket) => download(installation, bucket, &found.path),
+        };
+    }
+    let is_in_s3 = text.starts_with("s3://") || (is_elsewhere && installation.uses_s3());
+    if !is_in_s3 {
+        return open_file(&local);
     }
 
     let bucket =
@@ -215,10 +317,13 @@ fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
     let Ok(name) = parse_name(text.strip_prefix(&prefix).unwrap_or(&text)) else {
         bail!("{text} is not in {prefix}; see --s3-bucket and --s3-folder");
     };
+    download(installation, &bucket, &name)
+}
 
+fn download(installation: &Installation, bucket: &Bucket, name: &str) -> Result<File> {
     let download_to = |near: &Path| {
         let mut file = directory::scratch_file(near)?;
-        bucket.download(&name, &mut file)?;
+        bucket.download(name, &mut file)?;
         file.rewind()?;
         anyhow::Ok(file)
     };
@@ -226,10 +331,6 @@ fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
         Err(error) if lacks_space(&error) => download_to(&std::env::temp_dir()),
         downloaded => downloaded,
     }
-}
-
-fn format_unix_time(seconds: i64) -> String {
-    jiff::Timestamp::from_second(seconds).map_or_else(|_| "<invalid>".to_owned(), rfc3339)
 }
 
 fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
@@ -257,93 +358,42 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A line of `skiff snapshot list`.
-struct Row {
-    name: String,
-    created: String,
-    size: String,
-    encrypted: String,
-    location: String,
-}
-
-fn list(installation: &Installation) -> Result<()> {
-    let mut rows = local_rows(&installation.directory())?;
-    // The local snapshots are shown even if S3 fails.
-    let s3_outcome = add_s3_rows(installation, &mut rows);
-    rows.stable_sort_by(|one, other| one.created.cmp(&other.created));
-
-    let titles = Row {
-        name: "NAME".to_owned(),
-        created: "CREATED".to_owned(),
-        size: "SIZE".to_owned(),
-        encrypted: "ENCRYPTED".to_owned(),
-        location: "LOCATION".to_owned(),
-    };
-    rows.insert(0, titles);
-
-    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
-    for Row { name, created, size, encrypted, location } in rows {
-        print_line(&format!("{name:width$}   {created:20}   {size:11}   {encrypted:9}   {location}"));
-    }
-    s3_outcome
-}
-
-fn local_rows(directory: &Path) -> Result<Vec<Row>> {
-    let mut rows = Vec::new();
-    for name in directory::list(directory)? {
-        let path = directory.join(&name);
-        let read = || {
-            let file = File::open(&path)?;
-            anyhow::Ok((file.metadata()?.len().to_string(), archive::read_header(file)?))
-        };
-
-        match read() {
-            Ok((size, header)) => rows.push(Row {
-                name,
-                created: format_unix_time(header.created),
-                size,
-                encrypted: header.is_encrypted().to_string(),
-                location: path.display().to_string(),
-            }),
-            Err(error) => tracing::warn!("skipping {}: {error:#}", path.display()),
+fn prune(installation: &Installation, name: &str) -> Result<()> {
+    let mut report = |pruned| match pruned {
+        Pruned::Removed(location) => print_line(&format!("deleted {location}")),
+        Pruned::Spared(location) => {
+            print_line(&format!("kept {location}, which does not have this cluster's ID"))
         }
-    }
-    Ok(rows)
-}
-
-fn add_s3_rows(installation: &Installation, rows: &mut Vec<Row>) -> Result<()> {
-    const UNKNOWN: &str = "<unknown>";
-    let Some(bucket) = Bucket::new(&installation.storage.s3)? else { return Ok(()) };
-
-    for object in bucket.list()? {
-        rows.push(Row {
-            created: clock::parse(&object.modified).map_or_else(|| UNKNOWN.to_owned(), rfc3339),
-            size: object.size.to_string(),
-            encrypted: UNKNOWN.to_owned(),
-            location: bucket.location(&object.name),
-            name: object.name,
-        });
-    }
-    Ok(())
+    };
+    installation.prune_directory(name, "", &mut report)?;
+    installation.prune_bucket(name, "", &mut report)
 }
 
 fn delete(installation: &Installation, name: &str) -> Result<()> {
     let path = installation.directory().join(name);
     let bucket = Bucket::new(&installation.storage.s3)?;
 
-    let is_local = path.is_regular_file();
-    if is_local {
+    let mut is_found = path.is_regular_file();
+    if is_found {
         offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
         print_line(&format!("deleted {}", path.display()));
     }
 
-    match bucket {
-        Some(bucket) if bucket.list()?.iter().any(|object| object.name == name) => {
-            bucket.delete(name)?;
-            print_line(&format!("deleted {}", bucket.location(name)));
-        }
-        _ if !is_local => bail!("there is no snapshot {name}; see `skiff snapshot list`"),
-        _ => {}
+    if let Some(bucket) = bucket
+        && bucket.list()?.iter().any(|object| object.name == name)
+    {
+        bucket.delete(name)?;
+        print_line(&format!("deleted {}", bucket.location(name)));
+        is_found = true;
+    }
+
+    if !is_found {
+        let found = find_in_repository(installation, name)?;
+        let found =
+            found.with_context(|| format!("there is no snapshot {name}; see `skiff snapshot list`"))?;
+        ensure!(!found.is_newest, "{} is the newest, which a recovery of the volumes needs", found.location);
+        found.repository.delete(&found.path)?;
+        print_line(&format!("deleted {}", found.location));
     }
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Snapshot files on this machine: their names, atomic creation, listing and retention.
 
-use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
@@ -8,7 +7,7 @@ use offload::PathExt;
 use offload::fs::{self, File};
 use small_code::StableSort;
 
-use crate::archive::MAGIC;
+use crate::archive::{self, Header};
 use crate::support::{create_directory, list_file_names, sync_directory};
 
 /// Ends the name of a file that is being written.
@@ -112,13 +111,11 @@ fn remove_abandoned(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether Skiff wrote the file. k3s gives its snapshots the same names, and its config.yaml may name the same directory.
-pub(crate) fn is_own_snapshot(path: &Path) -> Result<bool> {
-    let mut start = Vec::new();
-    File::open(path)
-        .and_then(|file| file.take(MAGIC.len() as u64).read_to_end(&mut start))
-        .with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(start == MAGIC)
+/// `None` unless the file is a snapshot of Skiff's that can be read. Its directory may have other programs' files.
+pub(crate) fn read_header(path: &Path) -> Option<Header> {
+    let file =
+        File::open(path).inspect_err(|error| tracing::warn!(%error, "failed to read {}", path.display()));
+    archive::read_header(file.ok()?).ok()
 }
 
 /// The names of the complete files in a directory.

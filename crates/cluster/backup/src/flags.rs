@@ -1,6 +1,7 @@
 //! The flags of snapshots, with k3s's names. `skiff server` and `skiff snapshot` share most, so both read them from
 //! config.yaml.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,11 +9,25 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::cron::Schedule;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args, ValueEnum};
+use settings::recorded::Recorded;
 
 use crate::support::read_limited;
 
 const DEFAULT_DIRECTORY: &str = "server/snapshots";
 const MAX_PASSPHRASE_BYTES: u64 = 4 << 10;
+/// The flags that concern only the bucket of snapshots.
+const BUCKET_FLAGS: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-folder", "etcd-s3-retention"];
+/// The flags that a volume repository in S3 uses too. The keys are not among them: their variables may be meant for a cloud provider.
+const CONNECTION_FLAGS: [&str; 8] = [
+    "etcd-s3-endpoint",
+    "etcd-s3-endpoint-ca",
+    "etcd-s3-skip-ssl-verify",
+    "etcd-s3-insecure",
+    "etcd-s3-region",
+    "etcd-s3-bucket-lookup-type",
+    "etcd-s3-credentials-file",
+    "etcd-s3-timeout",
+];
 
 /// The flags of scheduled snapshots.
 #[derive(Args, Clone, Debug)]
@@ -22,12 +37,47 @@ pub struct ScheduleFlags {
     pub etcd_disable_snapshots: bool,
     /// When to take snapshots: a cron schedule in UTC, or such as "@every 6h"
     #[arg(long, default_value = "0 */12 * * *", value_parser = parse_schedule, value_name = "SCHEDULE")]
-    pub(crate) etcd_snapshot_schedule_cron: Schedule,
+    etcd_snapshot_schedule_cron: Schedule,
     /// First part of the names of scheduled snapshots
     #[arg(long, default_value = "etcd-snapshot", value_parser = parse_name, value_name = "NAME")]
     pub(crate) etcd_snapshot_name: String,
     #[command(flatten)]
-    pub(crate) storage: StorageFlags,
+    pub(crate) storage: Recorded<StorageFlags>,
+}
+
+impl ScheduleFlags {
+    /// `None` if scheduled snapshots are disabled.
+    pub(crate) fn schedule(&self) -> Option<&Schedule> {
+        if self.etcd_disable_snapshots { None } else { Some(&self.etcd_snapshot_schedule_cron) }
+    }
+
+    /// Refuses half a configuration of S3. Reads no file.
+    pub fn check_s3_is_complete(&self) -> Result<()> {
+        check_s3_is_complete(&self.storage)
+    }
+}
+
+/// Refuses settings of S3 with which nothing would be uploaded. `--etcd-s3=false` says that this is meant.
+pub(crate) fn check_s3_is_complete(flags: &Recorded<StorageFlags>) -> Result<()> {
+    if flags.is_given("etcd-s3") {
+        ensure!(
+            !flags.s3.etcd_s3 || flags.s3.etcd_s3_bucket.is_some(),
+            "--etcd-s3 requires --etcd-s3-bucket"
+        );
+        return Ok(());
+    }
+
+    let mut unused = BUCKET_FLAGS.to_vec();
+    if !flags.uses_s3() {
+        unused.extend(CONNECTION_FLAGS);
+    }
+    match unused.into_iter().find(|name| flags.is_given(name)) {
+        Some(name) => bail!(
+            "--{name} has no effect without --etcd-s3; set etcd-s3 to true to keep snapshots in S3, or to false if they are \
+             not meant to go there"
+        ),
+        None => Ok(()),
+    }
 }
 
 /// Where and how snapshots are kept.
@@ -39,9 +89,17 @@ pub(crate) struct StorageFlags {
     /// Number of snapshots to keep for each name and node; 0 keeps all
     #[arg(long, default_value_t = 5, value_name = "COUNT")]
     pub(crate) etcd_snapshot_retention: usize,
-    /// File with the passphrase that encrypts snapshots
+    /// File with the passphrase that encrypts snapshots; S3 and a volume repository need it
     #[arg(long, env = "SKIFF_SNAPSHOT_PASSPHRASE_FILE", value_name = "FILE")]
     etcd_snapshot_passphrase_file: Option<PathBuf>,
+    /// Without a passphrase, store snapshots in S3 and the volume repository as plain text; whoever can read them then has all
+    /// Secrets and controls the cluster
+    #[arg(long)]
+    pub(crate) etcd_snapshot_allow_plaintext: bool,
+    /// Back up local-path volumes, with snapshots of the cluster, to this directory, s3://BUCKET/FOLDER or
+    /// s3:https://HOST/BUCKET/FOLDER; S3 uses the credentials and settings of --etcd-s3-*
+    #[arg(long, value_name = "REPOSITORY")]
+    volume_backup_repository: Option<String>,
     /// Snapshots are always compressed
     #[arg(long, hide = true)]
     etcd_snapshot_compress: bool,
@@ -97,6 +155,9 @@ pub(crate) struct S3Flags {
     /// Timeout of one S3 request, which carries at most 8 MiB
     #[arg(long, default_value = "5m", value_parser = parse_setting, value_name = "DURATION")]
     pub(crate) etcd_s3_timeout: Duration,
+    /// The server's variables of AWS's credential chain, for a command whose own environment lacks them.
+    #[arg(skip)]
+    pub(crate) server_variables: BTreeMap<String, String>,
 }
 
 /// Where the bucket's name goes in a URL.
@@ -128,10 +189,23 @@ pub(crate) fn parse_name(text: &str) -> Result<String> {
 }
 
 impl StorageFlags {
-    /// The same flags with an absolute directory.
-    pub(crate) fn absolute(self) -> Result<StorageFlags> {
+    pub(crate) fn make_directory_absolute(&mut self) -> Result<()> {
         let directory = self.etcd_snapshot_dir.as_deref().map(std::path::absolute).transpose();
-        Ok(StorageFlags { etcd_snapshot_dir: directory.context("--etcd-snapshot-dir")?, ..self })
+        self.etcd_snapshot_dir = directory.context("--etcd-snapshot-dir")?;
+        Ok(())
+    }
+
+    pub(crate) fn repository_address(&self) -> Option<&str> {
+        self.volume_backup_repository.as_deref().filter(|address| !address.is_empty())
+    }
+
+    /// Whether snapshots or the volumes' backups go to S3.
+    pub(crate) fn uses_s3(&self) -> bool {
+        self.s3.etcd_s3 || self.repository_address().is_some_and(|address| address.starts_with("s3:"))
+    }
+
+    pub(crate) fn has_passphrase(&self) -> bool {
+        self.etcd_snapshot_passphrase_file.is_some()
     }
 
     /// The directory of snapshots.

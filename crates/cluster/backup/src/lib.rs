@@ -1,7 +1,9 @@
 //! Backups and recovery: `skiff snapshot`, scheduled snapshots, `skiff store repair`, and the store's quota.
 //!
 //! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
-//! which is kept in a `directory` and in `s3`; `restore` reads it back. All of these block, and run on a thread of their own.
+//! which is kept in a `directory`, in `s3` and `in_repository` of the volumes' backups; `restore` reads it back. `sealing` decides
+//! what may leave the machine, and `retention` removes only what has the cluster's `identity`. A server's `record` gives both, and
+//! its settings, to the commands. All of these block, and run on a thread of their own.
 
 #[macro_use]
 extern crate printing;
@@ -10,18 +12,26 @@ pub mod archive;
 pub mod command;
 mod directory;
 mod flags;
+mod identity;
+mod in_repository;
 mod key_files;
+mod listing;
 pub mod quota;
+mod record;
 pub mod repair;
+pub mod repository;
 mod restore;
+mod retention;
 pub mod s3;
 mod save;
+mod sealing;
 mod server;
 mod source;
 mod space;
 mod support;
 
 pub use flags::{ScheduleFlags, parse_schedule, read_passphrase};
+pub use in_repository::{RepositorySnapshot, RepositorySnapshots};
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
 pub use support::{create_directory, revision_after_recovery, sync_directory};

@@ -21,11 +21,11 @@ use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 use crate::archive::{self, Contents, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::save::Installation;
-use crate::space;
 use crate::support::{
     as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
     revision_after_recovery, sync_directory,
 };
+use crate::{record, space};
 
 /// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
 const STATE_DIRECTORIES: [&str; 4] = ["db", "etcd", "history", "rotation"];
@@ -252,6 +252,7 @@ fn replace_cluster_state(
     block_on(managed_etcd::command::uninstall(data_dir, false))
         .context("cannot stop this server's etcd member")?;
 
+    record::forget_cluster(data_dir)?;
     replace_key_files(&server_dir, existing, &reader.files)?;
     for name in STATE_DIRECTORIES {
         move_contents(&server_dir.join(name), replaced_dir, name)?;

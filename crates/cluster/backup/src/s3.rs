@@ -21,9 +21,10 @@ use http_client::retry::{Failure, Retries};
 use http_client::{Client, ClientOptions, Proxies};
 use offload::fs::File;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use small_code::StableSort;
 
-use crate::archive::MAGIC;
-use crate::flags::{BucketLookup, S3Flags, ScheduleFlags, parse_name};
+use crate::archive::{self, Header, START_BYTES};
+use crate::flags::{BucketLookup, S3Flags, parse_name};
 use crate::support::{block_on, read_limited};
 
 /// The size of a part. S3 needs at least 5 MiB, and allows 10,000 parts.
@@ -31,6 +32,8 @@ const PART_BYTES: usize = 8 << 20;
 const MAX_PARTS: usize = 10_000;
 /// The most pages of a listing, of 1,000 objects each.
 const MAX_PAGES: usize = 1000;
+/// How many of the newest snapshots a command looks into, at one request each.
+pub(crate) const MAX_HEADERS: usize = 100;
 const MAX_CREDENTIALS_BYTES: u64 = 64 << 10;
 const AWS_ENDPOINT: &str = "s3.amazonaws.com";
 const MAX_CA_BUNDLE_BYTES: u64 = 16 << 20;
@@ -74,9 +77,9 @@ pub struct BucketAddress(S3Flags);
 
 impl BucketAddress {
     /// `path` is `BUCKET[/FOLDER]`. Without an endpoint, that of snapshots applies.
-    pub fn new(flags: &ScheduleFlags, endpoint: Option<&str>, path: &str) -> BucketAddress {
+    pub(crate) fn new(flags: &S3Flags, endpoint: Option<&str>, path: &str) -> BucketAddress {
         let (bucket, folder) = path.split_once('/').unwrap_or((path, ""));
-        let mut flags = flags.storage.s3.clone();
+        let mut flags = flags.clone();
         flags.etcd_s3 = true;
         flags.etcd_s3_bucket = Some(bucket.to_owned());
         flags.etcd_s3_folder = Some(folder.to_owned());
@@ -140,9 +143,16 @@ impl Bucket {
         format!("s3://{}/{}{name}", self.bucket, self.key_prefix)
     }
 
-    /// The objects in the folder.
+    /// The folder and its server.
+    pub(crate) fn address(&self) -> String {
+        format!("{} at {}", self.location(""), self.host)
+    }
+
+    /// The objects in the folder, the newest first.
     pub(crate) fn list(&self) -> Result<Vec<Object>> {
-        self.list_prefix(&self.key_prefix, "/")
+        let mut objects = self.list_prefix(&self.key_prefix, "/")?;
+        objects.stable_sort_by(|one, other| other.modified.cmp(&one.modified));
+        Ok(objects)
     }
 
     /// The objects at any depth below a path in the folder.
@@ -259,17 +269,19 @@ impl Bucket {
         Ok(())
     }
 
-    /// Whether Skiff wrote the object, and not k3s, which uses the same names.
-    pub(crate) fn is_own_snapshot(&self, name: &str) -> Result<bool> {
-        match self.send(Method::GET, name, &[], &format!("bytes=0-{}", MAGIC.len() - 1), Bytes::new()) {
-            Ok(response) => Ok(response.body().starts_with(MAGIC)),
-            // With credentials that may delete but not read, retention has only the name to go by.
-            Err(error)
-                if matches!(error.downcast_ref(), Some(Refusal { status: StatusCode::FORBIDDEN, .. })) =>
-            {
-                Ok(true)
+    /// `None` unless the object is a snapshot of Skiff's that may be read. One that is archived, for example, may not.
+    pub(crate) fn read_header(&self, name: &str) -> Result<Option<Header>> {
+        let error = match self.read(name, 0..START_BYTES as u64) {
+            Ok(start) => return Ok(archive::read_header(&start[..]).ok()),
+            Err(error) => error,
+        };
+
+        match error.downcast_ref::<Refusal>().map(|refusal| refusal.status) {
+            Some(StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::RANGE_NOT_SATISFIABLE) => {
+                tracing::warn!(error = format!("{error:#}"), "cannot tell whose snapshot an object is");
+                Ok(None)
             }
-            Err(error) => Err(error),
+            _ => Err(error),
         }
     }
 
@@ -462,8 +474,12 @@ fn credential_source(flags: &S3Flags, region: &str) -> Result<CredentialSource> 
         ),
         ([None, None, _], None) => {
             let config = AwsConfig { region: region.to_owned(), ..AwsConfig::default() };
-            let session =
-                Session::new(&config, &Environment::of_process(Clock::system(), Entropy::from_os()));
+            let mut environment = Environment::of_process(Clock::system(), Entropy::from_os());
+            for (name, value) in &flags.server_variables {
+                environment.variables.entry(name.clone()).or_insert_with(|| value.clone());
+            }
+
+            let session = Session::new(&config, &environment);
             let chain = session.and_then(|session| CredentialChain::new(Arc::new(session)));
             Ok(CredentialSource::Chain(Box::new(chain.context("--etcd-s3 without --etcd-s3-access-key")?)))
         }

@@ -1,4 +1,4 @@
-//! Takes a snapshot of an installation, uploads it, and applies the retention.
+//! Takes a snapshot of an installation, and uploads it.
 
 use std::path::{Path, PathBuf};
 
@@ -9,13 +9,15 @@ use data_dir::inspection::{DamagedFile, Inspection};
 use data_dir::kinds::{self, Class};
 use datastore::DatastoreFlags;
 use host::known_mounts::KnownMounts;
+use settings::recorded::Recorded;
 
 use crate::archive::{Contents, Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::{ScheduleFlags, StorageFlags};
 use crate::key_files;
+use crate::record::ServerRecord;
 use crate::s3::Bucket;
-use crate::source::Source;
+use crate::source::{OpenStore, Source};
 use crate::space::lacks_space;
 use crate::support::{print_line, run_on_blocking_thread};
 
@@ -31,13 +33,15 @@ pub struct Installation {
     pub(crate) data_dir: PathBuf,
     pub(crate) node: String,
     pub(crate) datastore: DatastoreFlags,
-    pub(crate) storage: StorageFlags,
+    pub(crate) storage: Recorded<StorageFlags>,
 }
 
 /// A snapshot that was written.
 pub(crate) struct SavedSnapshot {
     pub(crate) path: PathBuf,
     pub(crate) name: String,
+    pub(crate) size: u64,
+    pub(crate) contents: Contents,
     /// Its revision, entries and size, for messages.
     pub(crate) summary: String,
 }
@@ -75,16 +79,33 @@ impl Installation {
     }
 
     /// Takes a snapshot before an upgrade. The server may be of any version.
-    pub async fn save_before_upgrade(self) -> Result<()> {
+    pub async fn save_before_upgrade(mut self) -> Result<()> {
         run_on_blocking_thread(Box::new(move || {
+            self.add_server_settings()?;
             let saved = self.save_from_outside(&self.next_path(UPGRADE_NAME))?;
             print_line(&format!("saved {} ({})", saved.path.display(), saved.summary));
-            if let Err(error) = self.upload_and_prune(UPGRADE_NAME, &saved) {
+            // config.yaml may have got a bucket since the server started.
+            if let Err(error) =
+                self.check_destinations().and_then(|()| self.upload_and_prune(UPGRADE_NAME, &saved))
+            {
                 tracing::warn!("{error:#}");
             }
             Ok(())
         }))
         .await
+    }
+
+    /// Adds the settings that the server had at its last start, and that these flags lack.
+    pub(crate) fn add_server_settings(&mut self) -> Result<()> {
+        if let Some(record) = ServerRecord::read(&self.data_dir) {
+            self.storage = record.complete(&self.storage, &|_| true)?;
+        }
+        Ok(())
+    }
+
+    /// The ID of the cluster, once a server of this release has started on its store.
+    pub(crate) fn cluster_id(&self) -> Option<String> {
+        ServerRecord::read(&self.data_dir)?.cluster
     }
 
     pub(crate) fn directory(&self) -> PathBuf {
@@ -132,6 +153,18 @@ impl Installation {
         }
     }
 
+    /// Takes a snapshot in the server's process.
+    pub(crate) fn save_from_store(&self, path: &Path, store: &OpenStore) -> Result<SavedSnapshot> {
+        // The retention would replace the snapshots that have the intact file.
+        if let Some(damaged) = self.find_damaged_key() {
+            return Err(damaged.into());
+        }
+
+        // The second attempt covers a compaction during the first.
+        let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(store));
+        self.save(path, &[source, source])
+    }
+
     /// A file that a snapshot would hold, and without which a restored server would not start.
     pub(crate) fn find_damaged_key(&self) -> Option<DamagedFile> {
         let inspection = Inspection { has_token: true, ..Inspection::of_server(&self.data_dir) };
@@ -165,7 +198,7 @@ impl Installation {
                 let source = open()?;
                 has_opened = true;
                 revision = source.revision();
-                let header = Header::new(revision, &self.node, &Clock::system());
+                let header = Header::new(revision, &self.node, self.cluster_id(), &Clock::system());
                 let mut writer = Writer::begin(file, &header, &files, passphrase.as_deref())?;
                 source.copy_to(&mut writer)?;
                 contents = writer.finish()?;
@@ -192,7 +225,7 @@ impl Installation {
 
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let summary = format!("revision {revision}, {} keys, {size} bytes", contents.entries);
-            return Ok(SavedSnapshot { path: path.to_owned(), name, summary });
+            return Ok(SavedSnapshot { path: path.to_owned(), name, size, contents, summary });
         }
         bail!("cannot take a snapshot {}", failures.join("; nor "))
     }
@@ -219,77 +252,5 @@ impl Installation {
         let failed = || format!("{} was saved, but not uploaded", saved.path.display());
         bucket.upload(&saved.name, &saved.path).with_context(failed)?;
         Ok(Some(bucket.location(&saved.name)))
-    }
-
-    /// Uploads a snapshot and removes the old ones of its name. A failed upload removes nothing from S3.
-    pub(crate) fn upload_and_prune(&self, name: &str, saved: &SavedSnapshot) -> Result<()> {
-        let mut removed = |location: String| tracing::info!(location, "removed an old snapshot");
-        self.prune_directory(name, &saved.name, &mut removed)?;
-        if let Some(location) = self.upload(saved)? {
-            tracing::info!(location, "uploaded a snapshot");
-        }
-        self.prune_bucket(name, &saved.name, &mut removed)
-    }
-
-    /// Applies the retention to this node's files of a name. `latest` is kept.
-    pub(crate) fn prune_directory(
-        &self,
-        name: &str,
-        latest: &str,
-        removed: &mut dyn FnMut(String),
-    ) -> Result<()> {
-        let directory = self.directory();
-        let retention = self.storage.etcd_snapshot_retention;
-        for name in Series::new(name, &self.node).expired(directory::list(&directory)?, retention, latest) {
-            let path = directory.join(name);
-            if !directory::is_own_snapshot(&path)? {
-                continue;
-            }
-
-            offload::fs::remove_file(&path).with_context(|| format!("cannot remove {}", path.display()))?;
-            removed(path.display().to_string());
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::prune_directory`], for the objects in S3.
-    pub(crate) fn prune_bucket(
-        &self,
-        name: &str,
-        latest: &str,
-        removed: &mut dyn FnMut(String),
-    ) -> Result<()> {
-        let Some(bucket) = Bucket::new(&self.storage.s3)? else { return Ok(()) };
-        let retention = self.storage.s3.etcd_s3_retention.unwrap_or(self.storage.etcd_snapshot_retention);
-        let names =
-            bucket.list()?.into_iter().filter(|object| object.size > 0).map(|object| object.name).collect();
-
-        for name in Series::new(name, &self.node).expired(names, retention, latest) {
-            if !bucket.is_own_snapshot(&name)? {
-                continue;
-            }
-
-            bucket.delete(&name)?;
-            removed(bucket.location(&name));
-        }
-        Ok(())
-    }
-
-    /// Validates the settings for saving, and warns about those that do not do what they may seem to.
-    pub(crate) fn check(&self) -> Result<()> {
-        let passphrase = self.storage.passphrase()?;
-        let bucket = Bucket::new(&self.storage.s3)?;
-        match bucket {
-            Some(bucket) if passphrase.is_none() => tracing::warn!(
-                "snapshots are not encrypted: anyone who can read {} can read all Secrets and act as the cluster's \
-                 administrator; set --etcd-snapshot-passphrase-file",
-                bucket.location("")
-            ),
-            None if self.storage.s3.etcd_s3_bucket.is_some() => {
-                tracing::warn!("--etcd-s3-bucket has no effect without --etcd-s3")
-            }
-            _ => {}
-        }
-        Ok(())
     }
 }

@@ -5,15 +5,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use api_client::Context;
-use api_client::events::Recorder;
+use api_client::events::{EventType, Recorder, node_reference};
 use api_client::problem::{self, ProblemReporter};
 use api_machinery::clock::Clock;
 use api_machinery::cron::Schedule;
+use api_machinery::entropy::Entropy;
 use apiserver::dump::DumpSource;
 use bytes::Bytes;
+use cloud::environment::Environment;
 use datastore::Datastore;
+use host::process::Identity;
 use instrumentation::{API_SERVER, Counter, Gauge};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -23,8 +26,10 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::archive::{Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::ScheduleFlags;
+use crate::identity;
 use crate::key_files::KeyFiles;
-use crate::save::{Installation, SavedSnapshot, SourceOpener};
+use crate::record::{self, CREDENTIALS, ServerRecord};
+use crate::save::{Installation, SavedSnapshot};
 use crate::source::{OpenStore, Source};
 use crate::support::{block_on, run_on_blocking_thread};
 
@@ -80,14 +85,8 @@ async fn save_from_store(
     let path = installation.next_path(name);
     let store = store.clone();
     let saving = move || {
-        // The retention would replace the snapshots that have the intact file.
-        if let Some(damaged) = installation.find_damaged_key() {
-            return Err(damaged.into());
-        }
-
-        // The second attempt covers a compaction during the first.
-        let source: SourceOpener<'_> = ("from the store", &|| Source::from_store(&store));
-        installation.save(&path, &[source, source])
+        installation.refresh_record(&store);
+        installation.save_from_store(&path, &store)
     };
 
     let saved = tokio::task::spawn_blocking(saving).await??;
@@ -96,6 +95,54 @@ async fn save_from_store(
 }
 
 impl Installation {
+    /// Records this server's settings and its cluster's ID for the commands. A full disk or store must not prevent a start, so a
+    /// failure is only logged, and each snapshot tries again.
+    pub async fn record_start(&self, datastore: &Datastore) -> Result<()> {
+        let installation = self.clone();
+        let store = OpenStore::new(datastore);
+        run_on_blocking_thread(Box::new(move || {
+            installation.refresh_record(&store);
+            Ok(())
+        }))
+        .await
+    }
+
+    pub(crate) fn refresh_record(&self, store: &OpenStore) {
+        let cluster = block_on(identity::cluster_id(store.as_store())).inspect_err(|error| {
+            tracing::warn!(error = format!("{error:#}"), "failed to get the cluster's ID for its snapshots");
+        });
+
+        if let Err(error) = self.write_record(cluster.ok().or_else(|| self.cluster_id())) {
+            tracing::warn!(
+                error = format!("{error:#}"),
+                "failed to record the settings for `skiff snapshot`"
+            );
+        }
+    }
+
+    fn write_record(&self, cluster: Option<String>) -> Result<()> {
+        // Credentials that are meant for a cloud provider are not written down.
+        let uses_s3 = self.storage.uses_s3();
+        let arguments = self.storage.arguments_except(if uses_s3 { &[] } else { &CREDENTIALS });
+        let arguments: Option<Vec<String>> =
+            arguments.into_iter().map(|word| word.into_string().ok()).collect();
+        let mut variables = Environment::of_process(Clock::system(), Entropy::from_os()).variables;
+        variables.retain(|name, _| uses_s3 && name.starts_with("AWS_"));
+
+        let process = Identity::of(std::process::id().cast_signed());
+        let record = ServerRecord {
+            cluster,
+            node: Some(self.node.clone()),
+            process: process.map(|process| (process.pid, process.started)),
+            arguments: arguments.context("a flag of snapshots is not valid UTF-8")?,
+            variables,
+            unsealed: self.unsealed_destinations()?,
+            is_upgraded_without_passphrase: !self.may_leave_machine()
+                && record::is_upgraded_without_passphrase(&self.data_dir),
+        };
+        record.write(&self.data_dir)
+    }
+
     /// Takes a snapshot in the running server for `skiff upgrade --cluster`, and returns its path. A failed upload is only logged.
     pub async fn save_on_request(&self, datastore: &Datastore, name: &'static str) -> Result<PathBuf> {
         let saved = save_from_store(self, name, &OpenStore::new(datastore)).await?;
@@ -117,6 +164,10 @@ pub struct Scheduler {
     /// `None` if they are disabled.
     schedule: Option<Schedule>,
     name: String,
+    /// The destinations that go on without a passphrase.
+    unsealed: Vec<String>,
+    /// Whether the previous start had any.
+    was_unsealed: bool,
 }
 
 impl Scheduler {
@@ -124,30 +175,57 @@ impl Scheduler {
     pub fn new(installation: Installation, flags: &ScheduleFlags) -> Result<Scheduler> {
         data_dir::checks::refuse_interrupted_restore(&installation.data_dir)?;
 
-        let schedule = if flags.etcd_disable_snapshots {
-            None
-        } else {
-            installation.check()?;
-            Some(flags.etcd_snapshot_schedule_cron.clone())
-        };
-        Ok(Scheduler { installation, schedule, name: flags.etcd_snapshot_name.clone() })
+        installation.check_destinations()?;
+        let schedule = flags.schedule().cloned();
+        if schedule.is_some() {
+            installation.storage.passphrase()?;
+        }
+
+        Ok(Scheduler {
+            schedule,
+            name: flags.etcd_snapshot_name.clone(),
+            unsealed: installation.unsealed_destinations()?,
+            was_unsealed: ServerRecord::read(&installation.data_dir)
+                .is_some_and(|last| !last.unsealed.is_empty()),
+            installation,
+        })
     }
 
     /// Runs until shutdown.
     pub fn run(self, datastore: &Datastore, context: Context) -> impl Future<Output = Result<()>> + use<> {
         let store = OpenStore::new(datastore);
         async move {
-            context.shutdown.run_until_cancelled(self.follow_schedule(store, &context)).await;
+            let events = Recorder::new(&context, "skiff-snapshots", Some(self.installation.node.clone()));
+            let _unsealed = self.report_unsealed(&context, &events);
+            context.shutdown.run_until_cancelled(self.follow_schedule(store, &context, &events)).await;
             context.shutdown.cancelled().await;
             Ok(())
         }
     }
 
-    async fn follow_schedule(&self, store: OpenStore, context: &Context) {
+    /// Reports the destinations without a passphrase until the result is dropped. Only a restart ends that problem.
+    fn report_unsealed(&self, context: &Context, events: &Recorder) -> Option<ProblemReporter> {
+        let node = &self.installation.node;
+        if self.unsealed.is_empty() {
+            if self.was_unsealed {
+                let reason = problem::BACKUPS_UNSEALED.resolved_reason;
+                let note = "No destination of backups lacks a passphrase".to_owned();
+                events.event(&node_reference(node), EventType::Normal, reason, note);
+            }
+            return None;
+        }
+
+        let destinations = self.unsealed.join(" and ");
+        tracing::warn!(destinations, "backups go on without a passphrase; `skiff why` says how to set one");
+        let reporter = ProblemReporter::new(context, events.clone(), node, problem::BACKUPS_UNSEALED);
+        reporter.set(Some(destinations));
+        Some(reporter)
+    }
+
+    async fn follow_schedule(&self, store: OpenStore, context: &Context, events: &Recorder) {
         let Some(schedule) = &self.schedule else { return };
 
         let node = &self.installation.node;
-        let events = Recorder::new(context, "skiff-snapshots", Some(node.clone()));
         let reporter =
             |step, kind| StepReporter::new(step, ProblemReporter::new(context, events.clone(), node, kind));
         let saving = reporter("save", problem::SNAPSHOT_FAILED);
@@ -199,10 +277,18 @@ impl Scheduler {
         modified.try_into().ok()
     }
 
-    /// The time of the newest scheduled snapshot.
+    /// The time of the newest scheduled snapshot that is not another cluster's.
     fn newest_snapshot_time(&self) -> Option<Timestamp> {
         let series = Series::new(&self.name, &self.installation.node);
-        let names = directory::list(&self.installation.directory()).ok()?;
+        let directory = self.installation.directory();
+        let cluster = self.installation.cluster_id();
+        let is_own = |name: &str| {
+            let header = directory::read_header(&directory.join(name));
+            header.is_some_and(|header| header.cluster.is_none() || header.cluster == cluster)
+        };
+
+        let mut names = directory::list(&directory).ok()?;
+        names.retain(|name| series.time(name).is_some() && is_own(name));
         let newest = names.iter().filter_map(|name| series.time(name)).max()?;
         Timestamp::from_second(newest).ok()
     }
@@ -246,7 +332,7 @@ impl DumpSource for StoreDump {
 
 fn dump(store: &OpenStore, out: &mut dyn Write) -> Result<()> {
     let source = Source::from_store(store)?;
-    let header = Header::new(source.revision(), "", &Clock::system());
+    let header = Header::new(source.revision(), "", None, &Clock::system());
     let mut writer = Writer::begin(out, &header, &KeyFiles::new(), None)?;
     source.copy_to(&mut writer)?;
     writer.finish().map(drop)

@@ -40,6 +40,13 @@ impl OpenStore {
             Datastore::Etcd(_) => OpenStore::Shared(datastore.store()),
         }
     }
+
+    pub(crate) fn as_store(&self) -> &dyn Store {
+        match self {
+            OpenStore::Embedded(store) => &**store,
+            OpenStore::Shared(store) => &**store,
+        }
+    }
 }
 
 /// The entries of a cluster at one revision.

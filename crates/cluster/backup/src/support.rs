@@ -97,6 +97,10 @@ pub(crate) fn dated_path(parent: &Path, kind: &str, clock: &Clock) -> PathBuf {
     path
 }
 
+pub(crate) fn format_unix_time(seconds: i64) -> String {
+    jiff::Timestamp::from_second(seconds).map_or_else(|_| "<invalid>".to_owned(), rfc3339)
+}
+
 /// Prints a line that may contain names from a file or a server.
 pub(crate) fn print_line(line: &str) {
     println!("{}", api_machinery::terminal::escape(line));

@@ -17,6 +17,8 @@ pub const NODE_TOKEN: &str = "server/node-token";
 pub const STORE_KIND_MARKER: &str = "server/datastore";
 /// Exists while a restore from a snapshot or an import is incomplete.
 pub const RESTORE_MARKER: &str = "server/restore-incomplete";
+/// The settings of snapshots with which the server last started, and its cluster's ID.
+pub const SNAPSHOT_SETTINGS: &str = "server/snapshot-settings.json";
 /// The keys that encrypt Secrets at rest.
 pub const ENCRYPTION_KEYS: &str = "server/cred/encryption.keys";
 /// The admin kubeconfig.

@@ -232,6 +232,11 @@ fn read_installed(role: &str) -> Result<Option<String>> {
     Ok(Some(text))
 }
 
+/// The `--data-dir` in the unit of the installed service.
+pub fn installed_data_dir() -> Result<Option<PathBuf>> {
+    Ok(crate::processes::data_dir_of(&installed_arguments()?.unwrap_or_default()))
+}
+
 /// The arguments of the one installed service. `None` if there is none, or one of each role.
 pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
     let mut services = Vec::new();

@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use clap::Args;
+use host::bind_mounts::is_same_file;
+use host::process::Identity;
 use join::skew;
 use offload::PathExt;
 use serde_json::Value;
@@ -165,6 +167,7 @@ async fn upgrade_service(
     );
 
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;
+    require_sealed_backups(service.installation.as_ref())?;
     let peers = Peers::read(role, service.client()?).await;
     peers.context("cannot check the version skew with the API server")?.check_upgrade(&to)?;
 
@@ -185,6 +188,40 @@ async fn upgrade_service(
     replace_binary(&service, trial, &from, &to).await?;
     println!("{outcome}");
     Ok(())
+}
+
+fn require_sealed_backups(installation: Option<&backup::Installation>) -> Result<()> {
+    let Some(installation) = installation else { return Ok(()) };
+    installation.require_sealed_destinations().context("nothing was upgraded")
+}
+
+/// If the installed binary has started this one to ask for its version before an upgrade, fails unless this one may take over.
+///
+/// `skiff upgrade --binary` and `--cluster` run the installed release's checks, which know nothing of later rules. That question
+/// is the only time at which they run the new binary before they stop the service.
+pub fn check_if_offered(parse: ParseService) -> Result<()> {
+    let parent = std::os::unix::process::parent_id().cast_signed();
+    let installed = Path::new("/").join(BINARY);
+    let runs_installed = |process: &str| is_same_file(Path::new(&format!("/proc/{process}/exe")), &installed);
+    if !runs_installed(&parent.to_string()) || runs_installed("self") {
+        return Ok(());
+    }
+    let Some(role) = ROLES.into_iter().find(|role| has_unit(role)) else { return Ok(()) };
+
+    // The service itself asks the binary that a cluster upgrade has staged.
+    let is_staged = std::env::args_os().next().is_some_and(|program| program == Trial::of(role).staged);
+    let is_upgrade =
+        Identity::of(parent).is_some_and(|parent| parent.arguments().iter().any(|word| word == "upgrade"));
+    if !is_staged && !is_upgrade {
+        return Ok(());
+    }
+
+    // The upgrade reports a service that does not run.
+    let Some(process) = ServiceProcess::find(&installed, role)? else { return Ok(()) };
+    let service = process.read_flags(parse).with_context(|| {
+        format!("{} would not start with the settings of the running {role}", api_machinery::VERSION)
+    })?;
+    require_sealed_backups(service.installation.as_ref())
 }
 
 /// Identifies a binary.

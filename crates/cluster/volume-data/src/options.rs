@@ -1,24 +1,16 @@
 //! The server's flags for backups of volumes.
 
-use std::path::Path;
-
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::cron::Schedule;
-use backup::s3::BucketAddress;
 use clap::Args;
 
 use crate::controller::BackupSettings;
-use crate::repository::Location;
 
 const PERIODS: [&str; 6] = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
 
-/// Where and when volumes are backed up.
+/// When volumes are backed up. The repository is among the flags of snapshots, which it holds too.
 #[derive(Args, Clone, Debug)]
 pub struct VolumeBackupFlags {
-    /// Back up local-path volumes to this directory, s3://BUCKET/FOLDER or s3:https://HOST/BUCKET/FOLDER; S3 uses the
-    /// credentials and settings of --etcd-s3-*
-    #[arg(long, value_name = "REPOSITORY")]
-    volume_backup_repository: Option<String>,
     /// When to back up volumes: a cron schedule in UTC, or such as "@every 6h" [default: "0 3 * * *"]
     #[arg(long, value_parser = backup::parse_schedule, value_name = "SCHEDULE")]
     volume_backup_schedule: Option<Schedule>,
@@ -43,8 +35,7 @@ fn parse_retention(text: &str) -> Result<(&'static str, u16)> {
 impl VolumeBackupFlags {
     /// Validates the flags. `None` without a repository. Writes and sends nothing.
     pub fn settings(&self, snapshots: &backup::ScheduleFlags) -> Result<Option<BackupSettings>> {
-        let Some(address) = self.volume_backup_repository.as_deref().filter(|address| !address.is_empty())
-        else {
+        let Some(location) = snapshots.repository()? else {
             ensure!(
                 self.volume_backup_schedule.is_none() && self.volume_backup_retention.is_empty(),
                 "--volume-backup-schedule and --volume-backup-retention require --volume-backup-repository"
@@ -52,7 +43,6 @@ impl VolumeBackupFlags {
             return Ok(None);
         };
 
-        let location = parse_location(address, snapshots).context("--volume-backup-repository")?;
         let schedule = match &self.volume_backup_schedule {
             Some(schedule) => schedule.clone(),
             None => backup::parse_schedule("0 3 * * *")?,
@@ -63,26 +53,6 @@ impl VolumeBackupFlags {
         }
         Ok(Some(BackupSettings { location, schedule, retention }))
     }
-}
-
-fn parse_location(address: &str, snapshots: &backup::ScheduleFlags) -> Result<Location> {
-    if address.starts_with('/') {
-        return Ok(Location::Directory(Path::new(address).components().collect()));
-    }
-    let Some(rest) = address.trim_end_matches('/').strip_prefix("s3:") else {
-        bail!("must be an absolute path, s3://BUCKET/FOLDER or s3:https://HOST/BUCKET/FOLDER");
-    };
-
-    // The first form is AWS's, and the second restic's, in which the scheme may be left out.
-    let bucket = if let Some(path) = rest.strip_prefix("//") {
-        BucketAddress::new(snapshots, None, path)
-    } else {
-        let (scheme, rest) = rest.split_once("://").unwrap_or(("https", rest));
-        let (host, path) = rest.split_once('/').context("the S3 address has no bucket")?;
-        BucketAddress::new(snapshots, Some(&format!("{scheme}://{host}")), path)
-    };
-    bucket.open()?;
-    Ok(Location::S3 { name: format!("s3:{rest}"), bucket: Box::new(bucket) })
 }
 
 #[cfg(test)]

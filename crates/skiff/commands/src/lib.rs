@@ -70,7 +70,17 @@ pub fn main() -> ExitCode {
     }
 
     let (line, sources) = validation::stock_command_line(std::env::args_os());
-    let flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
+    if matches!(&line.words[..], [_, flag] if flag == "--version")
+        && let Err(error) = installer::upgrade::check_if_offered(validation::parse_kept_service)
+    {
+        logging::print_error(&error);
+        return ExitCode::FAILURE;
+    }
+
+    let mut flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
+    if let Command::Snapshot(snapshot) = &mut flags.command {
+        snapshot.note_sources(&sources);
+    }
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::nss::disable_plugins();
@@ -226,7 +236,9 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Etcd(flags) => managed_etcd::command::run(flags).await,
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
-        Command::Snapshot(flags) => backup::command::run(*flags, shutdown).await,
+        Command::Snapshot(flags) => {
+            backup::command::run(*flags, installer::units::installed_data_dir, shutdown).await
+        }
         Command::Volume(flags) => volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
             .run_until_cancelled(import::run(flags))

@@ -13,6 +13,7 @@ use apiserver::catalog::Catalog;
 use apiserver::gate;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
+use backup::RepositorySnapshots;
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
 use controllers::certificates::ApiServers;
@@ -109,7 +110,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if let Some(mut config) = volumes {
-        config.after_new_key = crate::volumes::snapshot_hook(&flags, &datastore)?;
+        config.snapshots = RepositorySnapshots::new(flags.installation()?, &flags.snapshots, &datastore);
         start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }
 
@@ -442,6 +443,8 @@ impl ServerConfig {
         let server = self.start_api_server(flags, &certificates, &datastore).await?;
         stored_version::record(&*datastore.store()).await;
 
+        // Before the kubeconfig, which without this record shows that an earlier release has run here.
+        flags.installation()?.record_start(&datastore).await?;
         certificates.write_files()?;
         crate::host_changes::prepare_next_start(&flags.node, "server");
         Ok((server, datastore, certificates))

@@ -60,6 +60,7 @@ pub fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service>
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
         let flags = Flags::try_parse_from(service.line.words())?;
         check_components(&flags.command).map_err(|error| service.line.locate(error))?;
+        service.installation.as_ref().map(backup::Installation::check_destinations).transpose()?;
         warn_of_host_changes(&flags.command);
     }
     Ok(service)
@@ -72,6 +73,7 @@ pub fn parse_kept_service(command: &[String], origin: &Origin) -> Result<Service
     check_components(&command).map_err(|error| service.line.locate(error))?;
 
     if let Command::Server(flags) = &command {
+        flags.installation()?.check_destinations()?;
         managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir)?;
     }
     Ok(service)
@@ -121,6 +123,7 @@ fn check_server_components(flags: &ServerFlags) -> Result<()> {
     let cluster_cidrs = flags.node.addressing.cluster_cidrs();
     let has_pool = !flags.load_balancer_pool.is_empty();
     problems.check(flags.components.parse(&mut apiserver::Config::default(), &cluster_cidrs, has_pool));
+    problems.check(flags.snapshots.check_s3_is_complete());
     if !flags.disable_agent {
         problems.check(crate::agent::check_component_args(&flags.node));
     }

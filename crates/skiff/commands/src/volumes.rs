@@ -1,15 +1,12 @@
 //! Wires `skiff volume` to a kubeconfig, and the volume controller and its sessions into the server and the agent.
 
-use std::sync::Arc;
-
 use anyhow::{Context as _, Result, ensure};
 use api_client::options::BaseContext;
 use clap::Args;
-use datastore::Datastore;
 use tokio_util::sync::CancellationToken;
 use volume_data::ResticSources;
 use volume_data::command::VolumeCommand;
-use volume_data::controller::{Config, SnapshotHook};
+use volume_data::controller::Config;
 use why::KubeconfigFlags;
 
 use crate::flags::{NodeFlags, ServerFlags};
@@ -55,19 +52,6 @@ pub fn controller_config(flags: &ServerFlags) -> Result<Option<Config>> {
         backups,
         restic: restic_sources(&flags.node)?,
         server: flags.node.name()?,
-        after_new_key: None,
+        snapshots: None,
     }))
-}
-
-/// `None` if the user takes all snapshots.
-pub fn snapshot_hook(flags: &ServerFlags, datastore: &Datastore) -> Result<Option<SnapshotHook>> {
-    if flags.snapshots.etcd_disable_snapshots {
-        return Ok(None);
-    }
-
-    let shared = Arc::new((flags.installation()?, datastore.clone()));
-    Ok(Some(Arc::new(move || {
-        let shared = shared.clone();
-        Box::pin(async move { shared.0.save_on_request(&shared.1, "volume-backup-key").await.map(drop) })
-    })))
 }

@@ -27,6 +27,11 @@ pub const SNAPSHOT_FAILED: Problem = Problem { reason: "SnapshotFailed", resolve
 /// A server cannot upload its snapshots, or remove old ones.
 pub const SNAPSHOT_UPLOAD_FAILED: Problem =
     Problem { reason: "SnapshotUploadFailed", resolved_reason: "SnapshotUploaded" };
+/// A server cannot save a snapshot in the repository of the volumes' backups, or remove old ones.
+pub const REPOSITORY_SNAPSHOT_FAILED: Problem =
+    Problem { reason: "RepositorySnapshotFailed", resolved_reason: "RepositorySnapshotSaved" };
+/// A server's backups leave its machine, and it has no passphrase for them.
+pub const BACKUPS_UNSEALED: Problem = Problem { reason: "BackupsUnsealed", resolved_reason: "BackupsSealed" };
 /// A kubelet runs, but its Node was deleted. A kubelet that starts has registered its Node.
 pub const NODE_DELETED: Problem = Problem { reason: "NodeDeleted", resolved_reason: "Starting" };
 /// A node's pods have used up the PIDs that are not reserved for the system.

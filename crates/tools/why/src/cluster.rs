@@ -33,7 +33,7 @@ struct LastingProblem {
     fix: &'static str,
 }
 
-const LASTING_PROBLEMS: [LastingProblem; 4] = [
+const LASTING_PROBLEMS: [LastingProblem; 6] = [
     LastingProblem {
         problem: problem::POD_PIDS_EXHAUSTED,
         what: "its pods cannot start processes or threads",
@@ -47,7 +47,20 @@ const LASTING_PROBLEMS: [LastingProblem; 4] = [
     LastingProblem {
         problem: problem::SNAPSHOT_UPLOAD_FAILED,
         what: "its server cannot upload snapshots or remove old ones",
-        fix: "Check the --etcd-s3-* flags of that server. `skiff snapshot save` tries them at once.",
+        fix: "Check the --etcd-s3-* flags of that server, and restart it if you change them. `skiff snapshot save` tries them at once.",
+    },
+    LastingProblem {
+        problem: problem::REPOSITORY_SNAPSHOT_FAILED,
+        what: "its server cannot keep snapshots of the cluster in the volume repository",
+        fix: "Check the repository of --volume-backup-repository. The server tries again within ten minutes, and with each backup.",
+    },
+    LastingProblem {
+        problem: problem::BACKUPS_UNSEALED,
+        what: "its backups have no passphrase, so a snapshot in S3 gives away all Secrets, and the key of volume backups is lost \
+               with the servers",
+        fix: "Keep a copy of the passphrase elsewhere, give all servers the same one, and restart them. To create it, run there: \
+              mkdir -p /etc/skiff/config.yaml.d && (umask 077; set -C; head -c 32 /dev/urandom | base64 >/etc/skiff/snapshot-passphrase) \
+              && echo 'etcd-snapshot-passphrase-file: /etc/skiff/snapshot-passphrase' >/etc/skiff/config.yaml.d/passphrase.yaml",
     },
     LastingProblem {
         problem: problem::NODE_DELETED,

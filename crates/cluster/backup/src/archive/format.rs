@@ -12,10 +12,12 @@ use store::Revision;
 
 use crate::key_files::{KeyFiles, STORE_KEYS};
 
-pub(crate) const MAGIC: &[u8; 8] = b"SKIFFSNP";
+pub(super) const MAGIC: &[u8; 8] = b"SKIFFSNP";
 /// The format that is written.
 pub(crate) const FORMAT: u32 = 1;
 pub(super) const MAX_HEADER_BYTES: usize = 4 << 10;
+/// The header ends within this many bytes of a file.
+pub(crate) const START_BYTES: usize = MAGIC.len() + 8 + MAX_HEADER_BYTES;
 /// More than the store's largest value.
 pub(super) const MAX_CHUNK_BYTES: usize = 40 << 20;
 /// The rounds of PBKDF2-HMAC-SHA256 for a new file.
@@ -39,6 +41,9 @@ pub struct Header {
     pub version: String,
     /// The server that it was taken on.
     pub node: String,
+    /// The ID of its cluster. Stored data: one from 0.5 or earlier has none, and those releases ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
     /// The number of file records.
     pub(super) files: usize,
     /// Makes the keys of each file unique.
@@ -48,12 +53,12 @@ pub struct Header {
 }
 
 impl Header {
-    pub(crate) fn new(revision: Revision, node: &str, clock: &Clock) -> Header {
+    pub(crate) fn new(revision: Revision, node: &str, cluster: Option<String>, clock: &Clock) -> Header {
         let mut salt = [0; 16];
         Entropy::from_os().fill(&mut salt);
         let created = clock.now().as_second();
         let version = api_machinery::VERSION.to_owned();
-        Header { created, revision, version, node: node.to_owned(), files: 0, salt, iterations: 0 }
+        Header { created, revision, version, node: node.to_owned(), cluster, files: 0, salt, iterations: 0 }
     }
 
     /// Whether the contents need a passphrase.

@@ -20,7 +20,7 @@ fn entries() -> Vec<(String, Vec<u8>)> {
 
 fn write(files: &KeyFiles, entries: &[(String, Vec<u8>)], passphrase: Option<&[u8]>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let header = Header::new(7, "node", &Clock::system());
+    let header = Header::new(7, "node", None, &Clock::system());
     let mut writer = Writer::begin(&mut bytes, &header, files, passphrase).expect("begun");
     entries.iter().for_each(|(key, value)| writer.write_entry(key, value).expect("written"));
     writer.finish().expect("finished");
@@ -56,6 +56,15 @@ fn format_1_is_read() {
     let encrypted = include_bytes!("../../tests/fixtures/snapshot-1-encrypted");
     assert_eq!(read(plain, None), (files(), entries()));
     assert_eq!(read(encrypted, PASSPHRASE), (files(), entries()));
+}
+
+#[test]
+fn a_header_of_format_1_may_name_its_cluster() {
+    let earlier = include_bytes!("../../tests/fixtures/snapshot-1");
+    assert_eq!(read_header(&earlier[..]).expect("a header").cluster, None);
+
+    let named = include_bytes!("../../tests/fixtures/snapshot-1-header-with-cluster");
+    assert_eq!(read_header(&named[..]).expect("a header").cluster.as_deref(), Some("00112233aabbccdd"));
 }
 
 #[test]

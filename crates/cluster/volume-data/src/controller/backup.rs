@@ -1,6 +1,7 @@
 //! Takes one backup of a volume, and prunes its earlier ones.
 
 use anyhow::{Context as _, Result};
+use jiff::SignedDuration;
 use pod_rules::volume_status::{Action, Backup, Failure, Outcome};
 
 use super::job::{Job, Objects};
@@ -11,6 +12,8 @@ use crate::repository::{Access, ClaimRepository, Maintenance, Snapshot};
 
 /// The most backups that the annotations list. Older ones can still be restored.
 const MAX_LISTED: usize = 50;
+/// For this long, scheduled backups share one snapshot of the cluster.
+const MAX_SNAPSHOT_AGE: SignedDuration = SignedDuration::from_mins(15);
 
 fn newest_backups(snapshots: &[Snapshot], volume: &str) -> Vec<Backup> {
     let newest = &snapshots[snapshots.len().saturating_sub(MAX_LISTED)..];
@@ -74,7 +77,9 @@ impl Job {
             .context("the new backup is not among those that are kept; check the clock of the volume's node")?
             .to_backup(&self.volume);
 
-        let mut message = format!("saved backup {} of {}", saved.id, describe_bytes(saved.bytes));
+        // A cluster that is restored from the following snapshot knows of this backup.
+        self.record_backups(objects, &snapshots).await?;
+        let mut message = self.save_cluster(objects, request, &saved).await?;
         if let Some(paused) = paused {
             message += &format!("; its pods were paused for {:.1} s", paused.as_secs_f64());
         }
@@ -100,6 +105,39 @@ impl Job {
         })
         .await?;
         Ok(message)
+    }
+
+    /// Makes sure that the repository has a snapshot with the backup's key, its PVC and its PV. Returns what to say of the backup.
+    async fn save_cluster(&self, objects: &Objects, request: &str, backup: &Backup) -> Result<String> {
+        let backup = format!("backup {} of {}", backup.id, describe_bytes(backup.bytes));
+        let Some(snapshots) = &self.environment.cluster_snapshots else {
+            return Ok(format!(
+                "{backup} is in the repository, but its key is not, and would be lost with the servers; give them \
+                 --etcd-snapshot-passphrase-file"
+            ));
+        };
+
+        self.slot.set_step("saving a snapshot of the cluster");
+        let now = self.environment.context.clock.now();
+        let not_before = if request.is_empty() {
+            // The time of creation is rounded down to seconds.
+            let created = objects.volume.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+            (now - MAX_SNAPSHOT_AGE).max(created + SignedDuration::from_secs(1))
+        } else {
+            now
+        };
+        let snapshot = snapshots.ensure(not_before).await.with_context(|| {
+            format!(
+                "{backup} is in the repository, but the snapshot of the cluster that a recovery needs is not"
+            )
+        })?;
+
+        if snapshot.needs_providers {
+            return Ok(format!(
+                "saved {backup}; a recovery also needs the keys of --encryption-provider-config"
+            ));
+        }
+        Ok(format!("saved {backup}"))
     }
 
     /// Lists on a new volume the backups that a deleted PVC of its name has left. After a failure, the first backup does so.

@@ -15,6 +15,7 @@ use pod_rules::volume_record::{Operation, Place, Record};
 use pod_rules::volume_status::{Action, Failure, Outcome};
 use pod_rules::volumes::annotation;
 
+use super::cluster_snapshots::ClusterSnapshots;
 use super::plan::{self, Task, View};
 use super::record::{self, Change};
 use super::session::Session;
@@ -32,6 +33,8 @@ const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Environment {
     pub context: Context,
     pub config: Config,
+    /// `None` without a repository, or without a passphrase.
+    pub cluster_snapshots: Option<ClusterSnapshots>,
     pub volumes: Informer<PersistentVolume>,
     pub nodes: Informer<Node>,
     pub events: Recorder,

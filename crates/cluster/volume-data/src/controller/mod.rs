@@ -4,6 +4,7 @@
 //! volume that it replaces. A volume has one job at a time, which outlasts the reconcile that starts it.
 
 mod backup;
+mod cluster_snapshots;
 mod job;
 mod leftovers;
 mod metrics;
@@ -17,6 +18,7 @@ mod slots;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ::backup::repository::Location;
 use anyhow::Result;
 use api_client::controller::{self, Next};
 use api_client::events::{EventType, Recorder, reference};
@@ -24,7 +26,6 @@ use api_client::informer::{Change, Informer, Selection};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::cron::Schedule;
-use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pod_rules::local_path::{NODE, is_local_path};
 use pod_rules::node_status::is_ready;
@@ -36,10 +37,11 @@ use serde_json::{Value, json};
 use small_code::SpawnBoxed as _;
 use transport::retry::Backoff;
 
+use self::cluster_snapshots::ClusterSnapshots;
 use self::job::{Environment, Job};
 use self::plan::Task;
 use self::slots::{Slots, Stop};
-use crate::repository::{self, Location};
+use crate::repository;
 use crate::restic::{ResticSources, Side};
 
 /// Also the name of its Lease.
@@ -61,9 +63,6 @@ pub struct BackupSettings {
     pub(crate) retention: Vec<(&'static str, u16)>,
 }
 
-/// Takes a snapshot of the cluster.
-pub type SnapshotHook = Arc<dyn Fn() -> BoxFuture<'static, Result<()>> + Send + Sync>;
-
 /// What the controller needs from its server.
 #[derive(Clone)]
 pub struct Config {
@@ -73,8 +72,8 @@ pub struct Config {
     pub restic: ResticSources,
     /// This server's name, for messages.
     pub server: String,
-    /// Called once the backups' key is created, since no earlier snapshot could open them.
-    pub after_new_key: Option<SnapshotHook>,
+    /// Saves the cluster, with the backups' key, in the repository. `None` while an upgraded server has no passphrase.
+    pub snapshots: Option<::backup::RepositorySnapshots>,
 }
 
 struct Controller {
@@ -96,6 +95,7 @@ pub async fn run(context: Context, config: Config) {
     let events = Recorder::new(&context, NAME, None);
     let environment = Arc::new(Environment {
         context: context.clone(),
+        cluster_snapshots: ClusterSnapshots::new(&context, &config, &events),
         config,
         volumes,
         nodes,
@@ -125,35 +125,22 @@ pub async fn run(context: Context, config: Config) {
                 }
             }
         });
-        ensure_key(&context, &controller.environment.config).await;
+        if controller.environment.config.backups.is_some() {
+            ensure_key(&context).await;
+        }
+        if let Some(snapshots) = &controller.environment.cluster_snapshots {
+            snapshots.follow_schedule().await;
+        }
         std::future::pending::<()>().await;
     };
     shutdown.run_until_cancelled(running).await;
 }
 
-async fn ensure_key(context: &Context, config: &Config) {
-    if config.backups.is_none() {
-        return;
-    }
-
+async fn ensure_key(context: &Context) {
     let mut backoff = KEY_RETRY;
-    let is_new = loop {
-        match repository::create_key(context).await {
-            Ok(is_new) => break is_new,
-            Err(error) => tracing::warn!(%error, "failed to create the key of volume backups; retrying"),
-        }
+    while let Err(error) = repository::create_key(context).await {
+        tracing::warn!(%error, "failed to create the key of volume backups; retrying");
         backoff.wait().await;
-    };
-
-    if is_new
-        && let Some(take_snapshot) = &config.after_new_key
-        && let Err(error) = take_snapshot().await
-    {
-        let error = format!("{error:#}");
-        tracing::error!(
-            error,
-            "failed to take a snapshot with the new key of volume backups; run `skiff snapshot save`"
-        );
     }
 }
 

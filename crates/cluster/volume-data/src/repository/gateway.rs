@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, anyhow};
+use backup::repository::Store;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
@@ -21,7 +22,6 @@ use offload::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
-use super::store::Store;
 use crate::protocol::{REPOSITORY, blocking, describe_error, read_body, respond};
 
 /// The limit on a pack or an index. A directory with very many files is one blob, and so makes a large pack.

@@ -1,16 +1,16 @@
 //! The cluster's repository: a restic repository for each PVC, at `NAMESPACE_UID/PVC`, with a password of its own.
 //!
 //! The passwords derive from one key, which is a Secret and therefore in every snapshot. A marker at the top names that key. It
-//! tells this cluster's repository from another's, and from an empty mount point.
+//! tells this cluster's repository from another's, and from an empty mount point. Sealed snapshots of the cluster lie beside it.
 
 mod gateway;
 mod snapshots;
-mod store;
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::{Api, Context};
+use backup::repository::{Location, Store};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -21,8 +21,6 @@ use sha2::{Digest as _, Sha256};
 
 pub use self::gateway::{Access, Gateway};
 pub use self::snapshots::{Maintenance, Snapshot, tags};
-pub use self::store::Location;
-use self::store::Store;
 use crate::protocol::blocking;
 
 const SECRET: &str = "skiff-volume-backup";
@@ -43,10 +41,10 @@ fn hex_digest(text: &str) -> String {
     hex::encode(Sha256::digest(text))
 }
 
-/// Creates the key unless it exists, and returns whether it did.
-pub async fn create_key(context: &Context) -> Result<bool> {
+/// Creates the key unless it exists.
+pub async fn create_key(context: &Context) -> Result<()> {
     if secrets(context).get_opt(SECRET).await?.is_some() {
-        return Ok(false);
+        return Ok(());
     }
 
     let mut random = [0; 32];
@@ -59,7 +57,7 @@ pub async fn create_key(context: &Context) -> Result<bool> {
         ..Secret::default()
     };
     secrets(context).create(&PostParams::default(), &secret).await?;
-    Ok(true)
+    Ok(())
 }
 
 /// The repository, checked to be this cluster's.
@@ -106,6 +104,16 @@ impl Repository {
                 .await?;
         }
         Ok(Repository { store: Arc::new(store), key })
+    }
+
+    /// Its files.
+    pub fn store(&self) -> Arc<Store> {
+        self.store.clone()
+    }
+
+    /// Names its key without revealing it.
+    pub fn key_id(&self) -> String {
+        key_id(&self.key)
     }
 
     /// A namespace that is created again may be another team's, so its UID is a part of the path.

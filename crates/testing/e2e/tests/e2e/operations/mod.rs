@@ -20,6 +20,7 @@ pub mod renewal;
 mod retold_changes;
 pub mod rollouts;
 pub mod rotation;
+mod sealed_snapshots;
 pub mod servers;
 pub mod snapshots;
 pub mod stalls;

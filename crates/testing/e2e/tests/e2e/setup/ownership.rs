@@ -119,15 +119,3 @@ fn uninstall_knows_the_files_of_a_released_version() {
     uninstall(&cluster);
     assert_eq!(list_files(&cluster), others);
 }
-
-#[test]
-fn retention_keeps_the_snapshots_of_k3s() {
-    let cluster = Cluster::machine("foreign-snapshots", Form::Server);
-    create_files(&cluster, "daily-box-1");
-    let data = cluster.data();
-    cluster.inside(&format!("cd {}; echo SKIFFSNP | tee daily-box-2 daily-box-3", data.display()));
-
-    let prune = "snapshot prune --name daily --node-name box --snapshot-retention 1";
-    skiff(&cluster, &format!("{prune} --etcd-snapshot-dir {}", data.display())).expect("pruned");
-    assert_eq!(list_files(&cluster), "daily-box-1 daily-box-3");
-}

@@ -73,9 +73,9 @@ fn an_empty_machine_gets_the_cluster_and_the_rows_of_a_lost_one() {
     let odd_files = server.describe_odd_files(DIRECTORY);
     server.assert_refused("backup db", "--volume-backup-repository");
 
+    follow(&hosts, "docs/operations/backup.md", "Encryption");
     follow(&hosts, PAGE, "Turn backups on");
 
-    // The snapshot does not know of this backup.
     server.exec_in_database("psql -c 'create table later as select 42 as answer'");
     assert_shows(&server.volume("backup db"), "its pods were paused for");
     server.assert_probes_have_not_failed();
@@ -93,7 +93,6 @@ fn an_empty_machine_gets_the_cluster_and_the_rows_of_a_lost_one() {
     server.machine.switch_off();
     server.boot_with_empty_disk();
     server.equip(&["applications/patroni"]);
-    server.run(&format!("echo '{REPOSITORY}' >>/etc/skiff/config.yaml"));
     follow(&hosts, PAGE, "After losing the machine");
 
     server.wait_for_consistent_databases();

@@ -3,6 +3,7 @@
 mod databases;
 mod faults;
 mod moves;
+mod recovery;
 mod repositories;
 
 use crate::harness::machine::{Cluster, Form, repository};
@@ -12,7 +13,9 @@ use crate::setup::tutorial::assert_shows;
 const PAGE: &str = "docs/operations/volume-backups.md";
 const SERVER: (&str, &str) = ("server-1", "172.30.0.11");
 const AGENT: (&str, &str) = ("agent-1", "172.30.0.12");
-const REPOSITORY: &str = "volume-backup-repository: /mnt/backup/volumes";
+const PASSPHRASE: &str = "etcd-snapshot-passphrase-file: /etc/skiff/passphrase";
+const REPOSITORY: &str =
+    "volume-backup-repository: /mnt/backup/volumes\netcd-snapshot-passphrase-file: /etc/skiff/passphrase";
 /// The directory of the PVC `db` on a node, as a pattern.
 const DIRECTORY: &str = "/var/lib/skiff/storage/*_shop_db";
 
@@ -54,7 +57,7 @@ impl Host<'_> {
             ));
         }
         self.run("echo 'disable-self-test: true' >>/etc/skiff/config.yaml; mkdir -p backup mnt/backup; mount --bind mnt /mnt");
-        self.run("mount --bind backup /mnt/backup");
+        self.run("mount --bind backup /mnt/backup; echo 'a passphrase' >/etc/skiff/passphrase");
     }
 
     fn install_server(&self, settings: &str) {

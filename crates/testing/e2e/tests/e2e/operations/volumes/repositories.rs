@@ -3,28 +3,24 @@
 use kubelet::archive::{Content, Image, ImageFile};
 
 use super::{COUNTER, DIRECTORY, REPOSITORY, SERVER, claim, deployment, network};
-use crate::harness::machine::{repository, require_files};
 use crate::setup::procedures::Host;
 use crate::setup::tutorial::assert_shows;
 
 #[test]
 fn scheduled_backups_go_to_s3_and_are_pruned() {
-    require_files(&["out/moto/bin/moto_server"]);
     let network = network("volume-s3");
     let server = Host::start(&network, SERVER.0, SERVER.1);
     server.equip(&["busybox"]);
-    let moto = repository().join("out/moto/bin/moto_server");
-    server.run(&format!("setsid --fork {} -H 127.0.0.1 -p 5000 >moto.log 2>&1 </dev/null", moto.display()));
-    server.wait_for("curl -sf -X PUT http://127.0.0.1:5000/bucket && echo created", "created");
+    server.start_s3("bucket");
 
     server.install_server(
         "volume-backup-repository: s3:http://127.0.0.1:5000/bucket/cluster
 volume-backup-schedule: '@every 5s'
 volume-backup-retention: last=2
+etcd-snapshot-passphrase-file: /etc/skiff/passphrase
 etcd-s3-access-key: key
 etcd-s3-secret-key: secret",
     );
-    assert_shows(&server.wait_for("skiff snapshot list", "volume-backup-key"), "server-1");
     let excluded =
         claim("cache").replace("name: cache", "name: cache, annotations: {volume.skiff.dev/backup: 'false'}");
     server.create(&[excluded, deployment("cache", COUNTER)]);

@@ -1,28 +1,69 @@
-//! The files of the repository, in a directory or in S3. All of this blocks.
+//! The files of the volume repository, in a directory or in S3. All of this blocks.
 
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
-use backup::s3::{Bucket, BucketAddress};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use offload::PathExt;
 use offload::fs::File;
+
+use crate::archive::Header;
+use crate::directory;
+use crate::flags::{S3Flags, ScheduleFlags, StorageFlags};
+use crate::s3::{Bucket, BucketAddress};
+use crate::support::create_directory;
 
 /// What `--volume-backup-repository` names.
 #[derive(Clone)]
 pub enum Location {
     /// Absolute.
     Directory(PathBuf),
+    /// A folder of a bucket.
     S3 {
+        /// As the flag has it.
         name: String,
+        /// How to reach it.
         bucket: Box<BucketAddress>,
     },
 }
 
+impl ScheduleFlags {
+    /// Validates `--volume-backup-repository`. Writes and sends nothing.
+    pub fn repository(&self) -> Result<Option<Location>> {
+        Location::of(&self.storage)
+    }
+}
+
 impl Location {
+    pub(crate) fn of(flags: &StorageFlags) -> Result<Option<Location>> {
+        let location = flags.repository_address().map(|address| Location::parse(address, &flags.s3));
+        location.transpose().context("--volume-backup-repository")
+    }
+
+    fn parse(address: &str, s3: &S3Flags) -> Result<Location> {
+        if address.starts_with('/') {
+            return Ok(Location::Directory(Path::new(address).components().collect()));
+        }
+        let Some(rest) = address.trim_end_matches('/').strip_prefix("s3:") else {
+            bail!("must be an absolute path, s3://BUCKET/FOLDER or s3:https://HOST/BUCKET/FOLDER");
+        };
+
+        // The first form is AWS's, and the second restic's, in which the scheme may be left out.
+        let bucket = if let Some(path) = rest.strip_prefix("//") {
+            BucketAddress::new(s3, None, path)
+        } else {
+            let (scheme, rest) = rest.split_once("://").unwrap_or(("https", rest));
+            let (host, path) = rest.split_once('/').context("the S3 address has no bucket")?;
+            BucketAddress::new(s3, Some(&format!("{scheme}://{host}")), path)
+        };
+        bucket.open()?;
+        Ok(Location::S3 { name: format!("s3:{rest}"), bucket: Box::new(bucket) })
+    }
+
+    /// The address, for messages and records.
     pub fn name(&self) -> String {
         match self {
             Self::Directory(directory) => directory.display().to_string(),
@@ -30,6 +71,7 @@ impl Location {
         }
     }
 
+    /// Reads the credentials. Writes and sends nothing.
     pub fn open(&self) -> Result<Store> {
         Ok(match self {
             Self::Directory(directory) => Store::Directory(directory.clone()),
@@ -40,8 +82,16 @@ impl Location {
 
 /// Paths are relative, and consist of validated names.
 pub enum Store {
+    /// The repository's directory.
     Directory(PathBuf),
+    /// Its folder.
     S3(Box<Bucket>),
+}
+
+/// Creating the directory again would put backups on the disk below a mount point.
+pub(crate) fn require_root(root: &Path) -> Result<()> {
+    ensure!(root.is_directory(), "the repository {} has disappeared", root.display());
+    Ok(())
 }
 
 fn if_found<T>(result: io::Result<T>, path: &Path) -> Result<Option<T>> {
@@ -55,11 +105,12 @@ impl Store {
     /// Creates the directory of the repository.
     pub fn create(&self) -> Result<()> {
         match self {
-            Self::Directory(root) => backup::create_directory(root),
+            Self::Directory(root) => create_directory(root),
             Self::S3(_) => Ok(()),
         }
     }
 
+    /// `None` if the file does not exist.
     pub fn size(&self, path: &str) -> Result<Option<u64>> {
         match self {
             Self::Directory(root) => {
@@ -93,15 +144,22 @@ impl Store {
         Ok(bytes)
     }
 
+    /// `None` unless the file is a snapshot of the cluster that can be read.
+    pub(crate) fn read_header(&self, path: &str) -> Result<Option<Header>> {
+        match self {
+            Self::Directory(root) => Ok(directory::read_header(&root.join(path))),
+            Self::S3(bucket) => bucket.read_header(path),
+        }
+    }
+
     /// The file appears when it is complete and durable.
     pub fn write(&self, path: &str, contents: Bytes) -> Result<()> {
         match self {
             Self::Directory(root) => {
-                // Creating it again would put backups on the disk below a mount point.
-                ensure!(root.is_directory(), "the repository {} has disappeared", root.display());
+                require_root(root)?;
 
                 let path = root.join(path);
-                backup::create_directory(path.parent().unwrap_or(root))?;
+                create_directory(path.parent().unwrap_or(root))?;
                 host::files::write_atomic(&path, &contents, 0o600)
                     .with_context(|| format!("cannot write {}", path.display()))
             }
@@ -109,6 +167,7 @@ impl Store {
         }
     }
 
+    /// Deletes a file, if it exists.
     pub fn delete(&self, path: &str) -> Result<()> {
         match self {
             Self::Directory(root) => {

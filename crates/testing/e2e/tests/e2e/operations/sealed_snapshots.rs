@@ -87,6 +87,10 @@ fn commands_take_the_passphrase_and_the_bucket_from_the_server() {
     assert_eq!(listed, "true <this>\ntrue <this>");
     assert_eq!(server.run("stat -c %a /var/lib/skiff/server/snapshot-settings.json"), "600");
 
+    // What is typed goes first, also in k3s's spelling.
+    let typed = server.run("skiff snapshot save --dir typed --s3=false");
+    assert!(typed.contains("/typed/on-demand-") && !typed.contains("uploaded"), "{typed}");
+
     // The settings outlast the server, and open the copy in S3.
     server.stop_server();
     server.run("sed -i /edited/d /etc/skiff/config.yaml; ls second-disk >name; rm second-disk/*");

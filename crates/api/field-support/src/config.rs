@@ -1,9 +1,12 @@
 //! Checks a component's configuration file against the field table.
 
+use std::collections::BTreeMap;
+
 use serde_json::Value;
 
 use crate::flags::gates;
-use crate::table::{CONFIG, Support, is_zero};
+use crate::spelling;
+use crate::table::{CONFIG, FieldEntry, Support, is_zero};
 use crate::walk::{FieldPath, Finding, walk};
 
 /// Why a configuration file is refused.
@@ -52,6 +55,14 @@ pub fn check_with_lines(
     }
 }
 
+fn find_intended_field(
+    path: &FieldPath<'_>,
+    known: &BTreeMap<&'static str, FieldEntry>,
+) -> Option<&'static str> {
+    let FieldPath::Field(_, name) = path else { return None };
+    spelling::find_intended(name, &Vec::from_iter(known.keys().copied()))
+}
+
 /// The messages about one file.
 struct Report<'a> {
     line_of: &'a dyn Fn(&str) -> Option<usize>,
@@ -76,7 +87,11 @@ impl Report<'_> {
     fn add_finding(&mut self, path: &FieldPath<'_>, value: &Value, finding: Finding<'_>) {
         let (support, problem) = match finding {
             Finding::Unsupported(entry) => (entry.support, format!("not supported: {}", entry.explanation)),
-            Finding::Unknown => (Support::WarnedIfZero, "unknown field".to_owned()),
+            // `false` and 0 are settings too, so a misspelled field is refused whatever its value.
+            Finding::Unknown(siblings) => match find_intended_field(path, siblings) {
+                Some(name) => (Support::Refused, format!("unknown field; did you mean {name}?")),
+                None => (Support::WarnedIfZero, "unknown field".to_owned()),
+            },
             Finding::NotAnObject => (Support::Refused, "must be an object".to_owned()),
         };
 

@@ -6,6 +6,7 @@
 pub mod api;
 pub mod config;
 pub mod flags;
+pub mod spelling;
 pub mod table;
 mod walk;
 

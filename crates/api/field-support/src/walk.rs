@@ -1,5 +1,6 @@
 //! Walks a value alongside a field table, and reports the fields that are set and not honoured.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde_json::Value;
@@ -28,7 +29,8 @@ impl fmt::Display for FieldPath<'_> {
 /// Why a field is reported.
 pub(crate) enum Finding<'a> {
     Unsupported(&'a FieldEntry),
-    Unknown,
+    /// The entries are those of the fields that its object can have.
+    Unknown(&'a BTreeMap<&'static str, FieldEntry>),
     NotAnObject,
 }
 
@@ -57,7 +59,7 @@ pub(crate) fn walk(
     for (name, inner) in fields.iter().filter(|(_, inner)| !inner.is_null()) {
         let path = FieldPath::Field(path, name);
         match entries.get(name.as_str()) {
-            None => report(&path, inner, Finding::Unknown),
+            None => report(&path, inner, Finding::Unknown(entries)),
             Some(FieldEntry { child: Some(PLUGIN_ARGS), .. }) => {
                 let plugin = value["name"].as_str().unwrap_or_default();
                 walk(table, &format!("{plugin}Args"), &path, inner, report);

@@ -104,6 +104,13 @@ impl Schedule {
         }))
     }
 
+    /// Whether it names hours or days, and so means other times in another time zone.
+    pub fn depends_on_time_zone(&self) -> bool {
+        let Self::Calendar(calendar) = self else { return false };
+        let is_hourly = calendar.hours.count_ones() == 24 && calendar.months.count_ones() == 12;
+        !(is_hourly && calendar.any_day && calendar.any_weekday)
+    }
+
     /// The first scheduled time after `after`, if there is one.
     pub fn next(&self, after: &Zoned) -> Option<Zoned> {
         match self {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use offload::{PathExt, fs};
-use settings::config_file;
+use settings::config_file::{self, Dialect};
 
 use crate::arguments::Argument;
 
@@ -63,6 +63,8 @@ pub struct Machine {
     pub has_k3s: bool,
     /// From k3s's `config.yaml` and environment files.
     pub k3s_arguments: Vec<Argument>,
+    /// `TZ` in k3s's environment files.
+    pub k3s_time_zone: Option<String>,
     pub skiff_config: PathBuf,
     pub skiff_settings: Settings,
     /// If so, nothing is known about what the file lacks.
@@ -100,14 +102,16 @@ impl Machine {
     }
 
     fn read_skiff_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
-        let settings = config_file::values(locations.skiff_config);
+        let settings = config_file::values(locations.skiff_config, Dialect::Skiff);
         self.is_skiff_config_unreadable = settings.is_err();
         self.skiff_settings = settings?;
         Ok(())
     }
 
     fn read_k3s_settings(&mut self, locations: &Locations<'_>) -> Result<()> {
-        for (name, values) in config_file::values(&locations.root.join("etc/rancher/k3s/config.yaml"))? {
+        for (name, values) in
+            config_file::values(&locations.root.join("etc/rancher/k3s/config.yaml"), Dialect::K3s)?
+        {
             for value in values {
                 self.k3s_arguments.push(Argument::new(&name, &value));
             }
@@ -121,6 +125,9 @@ impl Machine {
         for file in K3S_ENVIRONMENT {
             for (name, value) in read_variables(&locations.root.join(file))? {
                 self.k3s_arguments.extend(Argument::from_variable(&name, &value));
+                if name == "TZ" {
+                    self.k3s_time_zone = Some(settings::time_zone::name_in(&value));
+                }
 
                 let is_needed = name.to_uppercase().ends_with("_PROXY") || name.starts_with("AWS_");
                 if is_needed && !value.is_empty() && !own.contains_key(&name) {

@@ -90,13 +90,25 @@ pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
     }
 }
 
+/// Whose rules say what a repeated key means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Dialect {
+    /// It replaces the earlier values, unless it ends with `+`.
+    K3s,
+    /// Lists are joined. Without the flags' definitions, they are known by their form or name.
+    Skiff,
+}
+
 /// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.
-pub fn values(file: &Path) -> Result<BTreeMap<String, Vec<String>>> {
+pub fn values(file: &Path, dialect: Dialect) -> Result<BTreeMap<String, Vec<String>>> {
     let mut merged = BTreeMap::<String, Vec<String>>::new();
     for file in read_all(file, true)? {
         for setting in file.settings {
             let values = merged.entry(setting.key.trim_end_matches('+').to_owned()).or_default();
-            if !setting.key.ends_with('+') {
+            let adds_entries =
+                if setting.is_list { !setting.values.is_empty() } else { setting.key.ends_with("-arg") };
+            let is_joined = setting.key.ends_with('+') || (dialect == Dialect::Skiff && adds_entries);
+            if !is_joined {
                 values.clear();
             }
             values.extend(setting.values.into_iter().map(|value| value.text));

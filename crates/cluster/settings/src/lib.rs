@@ -13,3 +13,4 @@ pub mod recorded;
 pub mod registration;
 pub mod serving;
 pub mod supervised;
+pub mod time_zone;

@@ -145,19 +145,16 @@ impl AuditFlags {
 
         let has_backend = log.is_some() || webhook.is_some();
         let Some(policy) = policy else {
-            if has_backend {
-                tracing::warn!(
-                    "nothing is audited: --audit-log-path and --audit-webhook-config-file have no effect without --audit-policy-file"
-                );
-            }
-            return Ok(None);
-        };
-        if !has_backend {
-            tracing::warn!(
-                "nothing is audited: --audit-policy-file has no effect without --audit-log-path or --audit-webhook-config-file"
+            ensure!(
+                !has_backend,
+                "nothing would be audited: --audit-log-path and --audit-webhook-config-file require --audit-policy-file"
             );
             return Ok(None);
-        }
+        };
+        ensure!(
+            has_backend,
+            "nothing would be audited: --audit-policy-file requires --audit-log-path or --audit-webhook-config-file"
+        );
 
         let is_strict = log.as_ref().is_some_and(|log| log.queue.mode == Mode::BlockingStrict)
             || webhook.as_ref().is_some_and(|webhook| webhook.queue.mode == Mode::BlockingStrict);
@@ -186,9 +183,7 @@ fn is_default<T: Args + PartialEq>(flags: &T) -> bool {
 impl AuditLogFlags {
     fn settings(&self) -> Result<Option<LogConfig>> {
         let Some(path) = self.audit_log_path.clone() else {
-            if !is_default(self) {
-                tracing::warn!("the --audit-log-* flags have no effect without --audit-log-path");
-            }
+            ensure!(is_default(self), "the --audit-log-* flags require --audit-log-path");
             return Ok(None);
         };
 
@@ -227,11 +222,7 @@ impl AuditLogFlags {
 impl AuditWebhookFlags {
     fn settings(&self) -> Result<Option<WebhookConfig>> {
         let Some(path) = &self.audit_webhook_config_file else {
-            if !is_default(self) {
-                tracing::warn!(
-                    "the --audit-webhook-* flags have no effect without --audit-webhook-config-file"
-                );
-            }
+            ensure!(is_default(self), "the --audit-webhook-* flags require --audit-webhook-config-file");
             return Ok(None);
         };
 
@@ -330,8 +321,27 @@ mod tests {
     }
 
     #[test]
+    fn half_a_configuration_is_refused() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let policy = directory.path().join("policy.yaml");
+        std::fs::write(&policy, "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}")
+            .expect("written");
+        let policy = format!("policy-file={}", policy.display());
+        assert!(config(&format!("{policy} log-path=-")).expect("complete").is_some());
+
+        for (flags, expected) in [
+            ("log-path=-", "require --audit-policy-file"),
+            (policy.as_str(), "requires --audit-log-path or"),
+            ("log-maxage=30", "require --audit-log-path"),
+            ("webhook-mode=blocking", "require --audit-webhook-config-file"),
+        ] {
+            let error = format!("{:#}", config(flags).expect_err(flags));
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
+
+    #[test]
     fn invalid_values_are_refused_by_name() {
-        assert!(config("log-path=-").expect("valid, as upstream").is_none());
         for (flags, expected) in [
             ("policy-file=/dev/zero", "--audit-policy-file: /dev/zero"),
             ("webhook-config-file=/dev/null", "--audit-webhook-config-file: /dev/null"),

@@ -64,6 +64,16 @@ fn zero_values_that_mean_something_upstream_are_reported() {
 }
 
 #[test]
+fn a_misspelled_field_is_refused_whatever_its_value() {
+    let error = config::check("KubeletConfiguration", &json!({"enableDebugingHandlers": false}))
+        .expect_err("refused");
+    assert_eq!(
+        error.to_string(),
+        "enableDebugingHandlers: unknown field; did you mean enableDebuggingHandlers?"
+    );
+}
+
+#[test]
 fn unsupported_security_settings_are_refused_together() {
     let document = json!({
         "authentication": {"webhook": {"enabled": false}, "anonymous": true},

@@ -37,9 +37,9 @@ pub(super) struct Translation {
 }
 
 /// One use of a flag.
-struct Occurrence<'a> {
-    name: &'a str,
-    value: String,
+pub(super) struct Occurrence<'a> {
+    pub name: &'a str,
+    pub value: String,
     words: std::ops::RangeInclusive<usize>,
 }
 
@@ -107,7 +107,7 @@ fn validate(command: &Command, name: &str, value: &str) -> anyhow::Result<String
     file_flags::validate(&mut command.clone().no_binary_name(true), flag, name, &value)
 }
 
-fn find_occurrences<'a>(command: &'a Command, words: &[OsString]) -> Vec<Occurrence<'a>> {
+pub(super) fn find_occurrences<'a>(command: &'a Command, words: &[OsString]) -> Vec<Occurrence<'a>> {
     let mut occurrences = Vec::new();
     let mut words = words.iter().enumerate().take_while(|(_, word)| *word != "--");
     while let Some((first, word)) = words.next() {

@@ -1,6 +1,6 @@
 //! Turns the keys of configuration files into flags, and validates each value where it is written.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 
 use anyhow::{Context as _, Result, bail};
@@ -8,6 +8,7 @@ use api_machinery::decode::yaml::{Setting, SettingValue};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use super::repetition::{is_joined, split_entries};
 use crate::config_file::ConfigFile;
 
 /// The most values of one flag.
@@ -22,6 +23,7 @@ const MAX_SKIPPED: usize = 1000;
 pub(super) struct FileValue {
     pub text: String,
     pub location: String,
+    file_index: usize,
 }
 
 /// The flag with this name, alias or letter.
@@ -44,7 +46,10 @@ pub(super) fn merge(
     let mut merged: BTreeMap<String, Vec<FileValue>> = BTreeMap::new();
     let mut parser = command.clone().no_binary_name(true);
     let mut skipped = 0;
-    for (file, setting) in files.iter().flat_map(|file| file.settings.iter().map(move |one| (file, one))) {
+    let settings =
+        files.iter().enumerate().flat_map(|(index, file)| file.settings.iter().map(move |one| (index, one)));
+    for (file_index, setting) in settings {
+        let file = &files[file_index];
         if problems.len() >= MAX_PROBLEMS {
             problems.truncate(MAX_PROBLEMS);
             problems.push("too many problems; the remaining settings were not checked".to_owned());
@@ -65,9 +70,7 @@ pub(super) fn merge(
         };
 
         let values = merged.entry(name.to_owned()).or_default();
-        if !setting.key.ends_with('+') {
-            values.clear();
-        }
+        drop_replaced_values(values, flag, setting, file_index);
         if let Some(problem) = describe_excess_values(flag, values.len(), setting) {
             problems.push(format!("{}: {problem}", location(setting.line)));
             continue;
@@ -76,12 +79,46 @@ pub(super) fn merge(
         // As in k3s, an empty string leaves a flag unset.
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
             match validate(&mut parser, flag, name, value) {
-                Ok(text) => values.push(FileValue { text, location: location(value.line) }),
+                Ok(text) => values.push(FileValue { text, location: location(value.line), file_index }),
                 Err(problem) => problems.push(format!("{}: {problem}", location(value.line))),
             }
         }
     }
     merged
+}
+
+fn drop_replaced_values(values: &mut Vec<FileValue>, flag: &Arg, setting: &Setting, file_index: usize) {
+    if setting.key.ends_with('+') {
+        return;
+    }
+
+    if !is_joined(flag) {
+        values.clear();
+    } else if setting.is_list && setting.values.is_empty() {
+        // Only `[]` clears a list, and not a key whose entries are all commented out.
+        values.retain(|value| value.file_index == file_index);
+    }
+}
+
+/// The entries of a list that are not given again later, in `values` or in `typed`. Some lists refuse a repeated entry.
+pub(super) fn without_repeated_entries(flag: &Arg, values: &[FileValue], typed: &[&str]) -> Vec<FileValue> {
+    let mut seen = BTreeSet::new();
+    seen.extend(typed.iter().flat_map(|value| split_entries(flag, value)));
+
+    let mut entries = Vec::new();
+    for value in values.iter().rev() {
+        for entry in split_entries(flag, &value.text).into_iter().rev() {
+            if seen.insert(entry) {
+                entries.push(FileValue {
+                    text: entry.to_owned(),
+                    location: value.location.clone(),
+                    file_index: value.file_index,
+                });
+            }
+        }
+    }
+    entries.reverse();
+    entries
 }
 
 pub(super) fn location(file: &ConfigFile, line: usize, key: &str) -> String {
@@ -106,26 +143,6 @@ fn describe_excess_values(flag: &Arg, earlier: usize, setting: &Setting) -> Opti
         return Some(format!("takes at most {MAX_VALUES} values"));
     }
     None
-}
-
-pub(super) fn unknown_setting_message(command: &Command, key: &str) -> String {
-    let spelled = key.trim_start_matches('-').replace('_', "-");
-    if spelled != key && super::k3s::find(&spelled).is_some() {
-        return format!("unknown setting, skipped; did you mean {spelled}?");
-    }
-
-    let mut parser = command.clone().no_binary_name(true);
-    let similar = match parser.try_get_matches_from_mut([format!("--{spelled}")]) {
-        Err(error) if error.kind() == ErrorKind::UnknownArgument => {
-            error.get(ContextKind::SuggestedArg).map(ToString::to_string)
-        }
-        _ if spelled != key => Some(spelled),
-        _ => None,
-    };
-    match similar {
-        Some(name) => format!("unknown setting, skipped; did you mean {}?", name.trim_start_matches('-')),
-        None => format!("unknown setting, skipped; `skiff {} --help` lists the flags", parser.get_name()),
-    }
 }
 
 /// The value as the flag takes it. The error quotes a value only if the flag's own parser does.

@@ -31,6 +31,13 @@ pub(super) struct K3sFlag {
     text: &'static str,
 }
 
+impl K3sFlag {
+    /// Whether its values add up.
+    pub fn is_list(&self) -> bool {
+        self.name.ends_with("-arg")
+    }
+}
+
 /// All flags of the table.
 pub(super) fn flags() -> impl Iterator<Item = K3sFlag> {
     let rows = TABLE.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -77,7 +84,8 @@ struct GivenFlag {
     values: Vec<String>,
     /// Its file, line and key, or its name on the command line.
     location: String,
-    is_typed: bool,
+    /// How many of the values, at their end, are from the command line.
+    typed: usize,
 }
 
 /// The k3s flags of a command line and its files. They are evaluated last, because a later value replaces an earlier one.
@@ -108,28 +116,30 @@ impl std::fmt::Display for Remark {
 impl K3sSettings {
     pub fn add_typed(&mut self, flag: K3sFlag, value: String) {
         let location = format!("--{}", flag.name);
-        let given = self.0.entry(flag.name).or_insert(GivenFlag {
-            flag,
-            values: Vec::new(),
-            location,
-            is_typed: true,
-        });
+        let given =
+            self.0.entry(flag.name).or_insert(GivenFlag { flag, values: Vec::new(), location, typed: 0 });
 
         if flag.is_switch {
             given.values.clear();
         }
         given.values.push(value);
+        given.typed = given.values.len();
     }
 
     pub fn add_from_file(&mut self, flag: K3sFlag, setting: &Setting, location: String) {
-        if self.0.get(flag.name).is_some_and(|given| given.is_typed) {
+        let is_typed = self.0.get(flag.name).is_some_and(|given| given.typed > 0);
+        if is_typed && !flag.is_list() {
             return;
         }
 
-        let mut values = match self.0.remove(flag.name) {
-            Some(earlier) if setting.key.ends_with('+') => earlier.values,
-            _ => Vec::new(),
-        };
+        let (mut values, typed) =
+            self.0.remove(flag.name).map(|given| (given.values, given.typed)).unwrap_or_default();
+        // The typed values stay last, where they take precedence.
+        let typed_values = values.split_off(values.len() - typed);
+        let is_cleared = setting.is_list && setting.values.is_empty();
+        if !setting.key.ends_with('+') && (!flag.is_list() || is_cleared) {
+            values.clear();
+        }
         for value in setting.values.iter().filter(|value| !value.text.is_empty()) {
             values.push(match value.boolean {
                 Some(switch) if flag.is_switch => switch.to_string(),
@@ -137,7 +147,8 @@ impl K3sSettings {
             });
         }
 
-        self.0.insert(flag.name, GivenFlag { flag, values, location, is_typed: false });
+        values.extend(typed_values);
+        self.0.insert(flag.name, GivenFlag { flag, values, location, typed });
     }
 
     /// `listen_port` is the value of `https-listen-port`, if that is set.

@@ -1,15 +1,18 @@
 //! Completes a command line before it is parsed: adds the flags from `config.yaml`, and makes paths absolute. Works on
 //! the definitions of the flags, so it covers any flag that a command has.
 //!
-//! The command line takes precedence over the environment, and that over the files.
+//! The command line takes precedence over the environment, and that over the files. Lists are joined.
 
 mod component_args;
 mod file_flags;
 pub mod from_k3s;
 mod k3s;
 mod paths;
+pub mod reinstall;
+mod repetition;
 #[cfg(test)]
 mod tests;
+mod unknown_keys;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -25,6 +28,7 @@ use small_code::CollectBTree;
 use self::component_args::Translation;
 use self::k3s::K3sSettings;
 use self::paths::Resolver;
+use self::unknown_keys::Verdict;
 use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
 use crate::problems::Problems;
 use crate::supervised;
@@ -198,13 +202,15 @@ impl CommandLine {
         let is_about = |name: &str| {
             message.contains(&format!("--{name}:")) || message.starts_with(&format!("--{name} "))
         };
-        let Some((_, values)) = self.file_values.iter().find(|(name, _)| is_about(name.as_str())) else {
+        let Some((name, values)) = self.file_values.iter().find(|(name, _)| is_about(name.as_str())) else {
             return error;
         };
 
         let is_named =
             |text: &str| message.contains(text.trim_start_matches('-').split('=').next().unwrap_or(text));
-        match values.iter().find(|value| is_named(&value.text)).or(values.first()) {
+        // An entry of a joined list may also be from the command line.
+        let fallback = if self.given.contains_key(name) { None } else { values.first() };
+        match values.iter().find(|value| is_named(&value.text)).or(fallback) {
             Some(value) => error.context(value.location.clone()),
             None => error,
         }
@@ -380,14 +386,10 @@ impl CommandLine {
         k3s: &mut K3sSettings,
     ) {
         for file in files {
-            for setting in file.settings.iter().filter(|setting| setting.is_repeated) {
-                let location = file_flags::location(file, setting.line, &setting.key);
-                self.warnings.push(format!(
-                    "{location}: replaces the same key earlier in the file; write one list to keep both"
-                ));
-            }
+            self.problems.extend(repetition::find_contradictions(paths.program, command, file));
         }
 
+        let mut misspelled = Vec::new();
         // One file may serve all machines of a cluster.
         let merged = file_flags::merge(command, files, &mut self.problems, |key, setting, location| {
             if let Some(flag) = k3s::find(key) {
@@ -403,28 +405,42 @@ impl CommandLine {
                 return;
             }
 
-            // As in k3s, an unknown key is skipped. The other commands take only a few keys of the file.
-            if ROLES.contains(&command.get_name()) {
-                let reason = match other_role_with_key(paths.program, command, key) {
-                    Some(role) => format!("skipped, since only `skiff {role}` has this flag"),
-                    None => file_flags::unknown_setting_message(command, key),
-                };
-                self.warnings.push(format!("{location}: {reason}"));
+            match unknown_keys::evaluate(paths.program, command, key) {
+                Verdict::Skipped(reason) => self.warnings.push(format!("{location}: {reason}")),
+                Verdict::Refused(reason) => misspelled.push(format!("{location}: {reason}")),
+                Verdict::Irrelevant => {}
             }
         });
+        self.problems.append(&mut misspelled);
 
+        self.add_file_values(command, merged, given, paths);
+    }
+
+    /// Adds the values of the files that the command line and the environment do not replace.
+    fn add_file_values(
+        &mut self,
+        command: &Command,
+        merged: BTreeMap<String, Vec<file_flags::FileValue>>,
+        given: &BTreeMap<String, OsString>,
+        paths: Resolver<'_>,
+    ) {
+        let occurrences = component_args::find_occurrences(command, &self.flags());
         let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find_flag(command, name)).collect();
-        for (name, values) in &merged {
-            let Some(flag) = file_flags::find_flag(command, name) else { continue };
-            if typed.iter().any(|other| *other == flag || are_exclusive(command, flag, other)) {
+        for (name, mut values) in merged {
+            let Some(flag) = file_flags::find_flag(command, &name) else { continue };
+            if repetition::is_joined(flag) {
+                let later = occurrences.iter().filter(|occurrence| occurrence.name == name);
+                let later = Vec::from_iter(later.map(|occurrence| occurrence.value.as_str()));
+                values = file_flags::without_repeated_entries(flag, &values, &later);
+            } else if typed.iter().any(|other| *other == flag || are_exclusive(command, flag, other)) {
                 continue;
             }
 
-            self.file_values.insert(name.clone(), values.clone());
-            for value in file_flags::argument_values(flag, values) {
+            for value in file_flags::argument_values(flag, &values) {
                 let value = value.map(|value| paths.absolute(flag, value.as_ref()));
-                self.from_files.push(format_argument(name, value.as_deref()));
+                self.from_files.push(format_argument(&name, value.as_deref()));
             }
+            self.file_values.insert(name, values);
         }
     }
 
@@ -460,22 +476,6 @@ impl CommandLine {
         }
         Ok(())
     }
-}
-
-fn other_role_with_key(program: &Command, command: &Command, key: &str) -> Option<&'static str> {
-    if key == "config" {
-        return None;
-    }
-
-    for role in ROLES {
-        if role != command.get_name()
-            && let Some(other) = program.find_subcommand(role)
-            && file_flags::find_flag(other, key).is_some()
-        {
-            return Some(role);
-        }
-    }
-    None
 }
 
 fn are_exclusive(command: &Command, one: &Arg, other: &Arg) -> bool {

@@ -62,6 +62,12 @@ struct Node {
     token_file: Option<PathBuf>,
     #[arg(long)]
     kubelet_arg: Vec<String>,
+    #[arg(long, value_delimiter = ',')]
+    node_ip: Vec<String>,
+    #[arg(long)]
+    cluster_init: bool,
+    #[arg(long, env = "TEST_URL")]
+    server: Option<String>,
 }
 
 /// Completes a line in `/home`, with these files below `/etc/skiff`. Words such as `A=b` before the command are variables.
@@ -91,7 +97,7 @@ fn words(files: &[(&str, &str)], line: &str) -> String {
 }
 
 #[test]
-fn drop_ins_replace_or_append_in_the_order_of_their_names() {
+fn drop_ins_apply_in_the_order_of_their_names() {
     let files = [
         ("config.yaml", "label: [a]\nport: 1\nmode: 0644\nquiet: yes\nbackend: none\nlog-level: debug\n"),
         ("config.yaml.d/20.yml", "label+: d\nquiet: \"false\"\nbackend: ''\n"),
@@ -112,7 +118,7 @@ fn the_command_line_wins_and_then_the_environment() {
     let files = [("config.yaml", "label: [a, b]\ndata-dir: /file\ntoken: secret\nlog-level: debug")];
     assert_eq!(
         words(&files, "TEST_DATA_DIR=env --log-level warn agent --label c --token-file /t"),
-        "--log-level warn agent --data-dir=/home/env --label c --token-file /t"
+        "--log-level warn agent --label=a --label=b --data-dir=/home/env --label c --token-file /t"
     );
     assert!(words(&files, "TEST_DATA_DIR=env agent -d/typed").ends_with("--token=secret -d/typed"));
     assert_eq!(words(&files, "token"), "token --data-dir=/file");
@@ -155,23 +161,97 @@ fn a_components_argument_sets_the_flag_that_takes_its_place() {
 }
 
 #[test]
-fn unknown_and_repeated_keys_are_warned_about_as_k3s_takes_them() {
-    for (text, flags, expected) in [
+fn lists_are_joined_across_blocks_files_and_the_command_line() {
+    let files = [
         (
-            "quiet: true\nlabels:\n- a",
-            " --quiet",
-            "line 2: labels: unknown setting, skipped; did you mean label?",
+            "config.yaml",
+            "label:\n- a\nkubelet-arg: [max-pods=9]\nnode-ip: old\nlabel: b,c\nlabel: []\nquiet: yes\nquiet: true",
         ),
-        ("data_dir: /d", "", "line 1: data_dir: unknown setting, skipped; did you mean data-dir?"),
-        ("with_node_id: true", "", "did you mean with-node-id?"),
-        ("config: /other", "", "line 1: config: unknown setting"),
-        ("port: 1\nport: 2\nadvertise-port: 6443", " --port=2", "line 2: port: replaces the same key"),
-        ("label:\n- a\nlabel:\n- b", " --label=b", "line 3: label: replaces the same key"),
+        ("config.yaml.d/10.yaml", "label: [d, a]\nnode-ip: [new]\nkubelet-arg:\n# - max-pods=1\n"),
+    ];
+    assert_eq!(
+        words(&files, "agent --label e,c --kubelet-arg max-pods=5"),
+        "agent --kubelet-arg=max-pods=9 --label=b --label=d --label=a --node-ip=new --quiet --label e,c --kubelet-arg max-pods=5"
+    );
+
+    let cleared = [files[0], ("config.yaml.d/10.yaml", "label: []\nlabel+: z\nkubelet-arg: []\nquiet: no")];
+    assert_eq!(words(&cleared, "agent --node-ip typed"), "agent --label=z --node-ip typed");
+}
+
+#[test]
+fn one_file_must_not_contradict_itself() {
+    for (text, expected) in [
+        ("token: sesame\n\ntoken: other", "line 3: token: has another value in line 1"),
+        ("token: sesame\ntoken:", "line 2: token: has another value in line 1"),
+        ("d: /a\ndata-dir: /b", "line 2: data-dir: has another value in line 1"),
+        ("node-ip: [a]\nnode-ip: [b]", "line 2: node-ip: has another value"),
+        (
+            "protect-kernel-defaults: true\nprotect-kernel-defaults: false",
+            "line 2: protect-kernel-defaults: has another",
+        ),
+        (
+            "kubelet-arg: [config=/a]\nkubelet-arg: [--config=/b]",
+            "line 2: kubelet-arg: config has another value in line 1",
+        ),
+        (&"label: a\n".repeat(200), "at most 99 keys may be repeated"),
     ] {
-        let (line, warnings) = complete(&[("config.yaml", text)], "server").expect(text);
-        assert_eq!(line, format!("server{flags}"));
-        assert!(warnings.len() == 1 && warnings[0].contains(expected), "{text}: {warnings:?}");
+        let error = complete(&[("config.yaml", text)], "server").expect_err(text);
+        assert!(error.contains(expected) && !error.contains("sesame"), "{text}: {error}");
     }
+}
+
+#[test]
+fn a_slip_in_a_key_is_refused_and_another_programs_key_is_skipped() {
+    for (text, expected) in [
+        ("quiet: true\nlabels:\n- a", "line 2: labels: unknown setting; did you mean label?"),
+        ("data_dir: /d", "line 1: data_dir: unknown setting; did you mean data-dir?"),
+        ("with_node_id: true", "did you mean with-node-id?"),
+        ("prot: 1", "did you mean port?"),
+        ("kubeconfig: /k", "did you mean kubelet-arg: [kubeconfig=VALUE]?"),
+        ("config: /other", "line 1: config: a file cannot name another"),
+    ] {
+        let error = complete(&[("config.yaml", text)], "agent").expect_err(text);
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+
+    let (_, warnings) = complete(&[("config.yaml", "profile: cis")], "server").expect("RKE2's");
+    assert_eq!(
+        warnings,
+        ["config.yaml: line 1: profile: unknown setting, skipped; `skiff server --help` lists the flags"]
+    );
+}
+
+#[test]
+fn installing_again_keeps_what_is_not_replaced() {
+    let split = |line: &str| Vec::from_iter(line.split(' ').map(str::to_owned));
+    let merge = |earlier: &str, new: &str, variables: &[(&str, &str)]| {
+        let environment = variables.iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let origin = Origin { environment, directory: "/".into(), root: "/".into() };
+        reinstall::merge(&Program::command(), &split(earlier), &split(new), &origin)
+    };
+
+    for (earlier, new, expected) in [
+        ("--log-level warn server -d /a --quiet", "server", "server --log-level warn -d /a --quiet"),
+        (
+            "server -d/a --port 1 --node-ip a",
+            "server --data-dir=/b --node-ip b",
+            "server --port 1 --data-dir=/b --node-ip b",
+        ),
+        ("server --label a,b --label c", "server --label b", "server --label=a --label c --label b"),
+        (
+            "server --quiet --token-file /t",
+            "server --quiet=false --token t",
+            "server --quiet=false --token t",
+        ),
+        ("server --pause-image a --debug", "server --pause-image=b", "server --debug --pause-image=b"),
+        ("server --server https://a", "server --cluster-init", "server --cluster-init"),
+    ] {
+        assert_eq!(merge(earlier, new, &[]).command.join(" "), expected);
+    }
+
+    let merged = merge("server -d /a --port 1", "server --cluster-init", &[("TEST_DATA_DIR", "/b")]);
+    assert_eq!(merged.kept, ["--port"]);
+    assert_eq!(merged.replaced_variables, ["TEST_URL"]);
 }
 
 #[test]

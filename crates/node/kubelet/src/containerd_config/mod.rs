@@ -30,8 +30,6 @@ pub struct ContainerdAdditions {
     pub(crate) rewrites: Rewrites,
     /// In the order in which they override each other.
     drop_ins: Vec<DropInSetting>,
-    /// About the entries of `registries.yaml` that have no effect.
-    warnings: Vec<String>,
 }
 
 /// Shows no values, because they include passwords.
@@ -51,14 +49,6 @@ impl ContainerdAdditions {
         let mut additions = Self { drop_ins: drop_ins::read(data_dir)?, ..Self::default() };
         if let Some(path) = registries {
             let registries = Registries::read(path).with_context(|| path.display().to_string())?;
-            // A mirror that is skipped would send pulls to a registry that must never be contacted.
-            if let Some(warning) = registries.warnings.first()
-                && mirrors_only
-            {
-                bail!("{}: {warning}", path.display());
-            }
-            additions.warnings =
-                registries.warnings.iter().map(|warning| format!("{}: {warning}", path.display())).collect();
             additions.hosts = hosts::render(&registries, mirrors_only);
             additions.credentials = hosts::credential_settings(&registries);
             let rules = registries.mirrors.into_iter().map(|(host, mirror)| (host.0, mirror.rewrite));
@@ -102,7 +92,7 @@ impl ContainerdAdditions {
 
     /// Has the containerd executable `program` decode the drop-ins. Returns warnings about settings without effect.
     pub async fn verify(&self, program: &Path) -> Result<Vec<String>> {
-        Ok([self.warnings.clone(), drop_ins::verify(&self.drop_ins, program).await?].concat())
+        drop_ins::verify(&self.drop_ins, program).await
     }
 
     /// The text of each `hosts.toml`, by the name of its directory.

@@ -157,17 +157,26 @@ fn rewritten_names_are_below_an_alias_that_leads_only_to_the_mirrors() {
 }
 
 #[test]
-fn keys_that_match_no_host_are_skipped_with_a_warning() {
+fn entries_that_would_be_dropped_are_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("registries.yaml");
-    let text = "mirrors: {'*.example': {endpoint: [m]}}\n\
-                configs: {'*.gcr.io': {auth: {username: u, password: p}}, 'https://a': {tls: {insecure_skip_verify: true}}}";
-    std::fs::write(&path, text).expect("written");
+    let read = |text: &str| {
+        std::fs::write(&path, text).expect("written");
+        ContainerdAdditions::read(Some(&path), false, directory.path())
+    };
 
-    let additions = ContainerdAdditions::read(Some(&path), false, directory.path()).expect("valid");
-    assert!(additions.is_empty());
-    assert_eq!(additions.warnings.len(), 3);
-    assert!(additions.warnings[1].contains("configs.\"*.gcr.io\" has no effect"), "{:?}", additions.warnings);
-    ContainerdAdditions::read(Some(&path), true, directory.path())
-        .expect_err("pulls would bypass the mirror");
+    for (text, expected) in [
+        ("mirrors: {'*.example': {endpoint: [m]}}", "\"*.example\" matches no registry"),
+        ("configs: {'https://a': {tls: {insecure_skip_verify: true}}}", "\"https://a\" matches no registry"),
+        ("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [b]}}", "the same registry"),
+        (
+            "configs: {docker.io: {auth: {username: u, password: p}}, registry-1.docker.io: {}}",
+            "the same registry",
+        ),
+        ("mirrors: {a: {endpoint: [a]}}\nmirrors: {b: {endpoint: [b]}}", "already set"),
+    ] {
+        let error = format!("{:#}", read(text).expect_err(text));
+        assert!(error.contains(expected), "{text}: {error}");
+    }
+    read("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [a]}}").expect("they agree");
 }

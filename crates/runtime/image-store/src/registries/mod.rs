@@ -24,14 +24,12 @@ const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
 
 /// The whole file.
 #[derive(Default, Deserialize)]
-#[serde(from = "File")]
+#[serde(try_from = "File")]
 pub struct Registries {
     /// By the registry in image names.
     pub mirrors: BTreeMap<Host, Mirror>,
     /// By the host that is contacted.
     pub configs: BTreeMap<Host, HostConfig>,
-    /// About the entries that have no effect.
-    pub warnings: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -41,50 +39,52 @@ struct File {
     configs: BTreeMap<Key, HostConfig>,
 }
 
+/// A host, and the name by which the file calls it.
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
-enum Key {
-    Host(Host),
-    /// A pattern or a URL. k3s accepts it, and compares it with hosts as it is, so it never matches.
-    Unmatched(String),
+struct Key {
+    host: Host,
+    text: String,
 }
 
 impl TryFrom<String> for Key {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> Result<Self> {
+        // k3s accepts a pattern or a URL, and compares it with hosts as it is, so its mirrors and credentials are never used.
         let is_pattern = text != WILDCARD && text.contains('*');
         if (is_pattern || text.contains("://")) && !text.contains('@') {
-            return Ok(Key::Unmatched(text));
+            bail!(
+                "{text:?} matches no registry: a key must be HOST, HOST:PORT or \"*\", without a scheme or pattern"
+            );
         }
-        Host::try_from(text).map(Key::Host)
+        Ok(Key { host: Host::try_from(text.clone())?, text })
     }
 }
 
-impl From<File> for Registries {
-    fn from(file: File) -> Self {
-        let mut warnings = Vec::new();
-        let mirrors = entries_of_hosts("mirrors", file.mirrors, &mut warnings);
-        let configs = entries_of_hosts("configs", file.configs, &mut warnings);
-        Self { mirrors, configs, warnings }
+impl TryFrom<File> for Registries {
+    type Error = anyhow::Error;
+
+    fn try_from(file: File) -> Result<Self> {
+        Ok(Self {
+            mirrors: entries_of_hosts("mirrors", file.mirrors)?,
+            configs: entries_of_hosts("configs", file.configs)?,
+        })
     }
 }
 
-fn entries_of_hosts<T>(
-    section: &str,
-    entries: BTreeMap<Key, T>,
-    warnings: &mut Vec<String>,
-) -> BTreeMap<Host, T> {
+/// Only Docker Hub has several names.
+fn entries_of_hosts<T: PartialEq>(section: &str, entries: BTreeMap<Key, T>) -> Result<BTreeMap<Host, T>> {
     let mut hosts = BTreeMap::new();
-    for (key, entry) in entries {
-        match key {
-            Key::Host(host) => drop(hosts.insert(host, entry)),
-            Key::Unmatched(text) => warnings.push(format!(
-                "{section}.{text:?} has no effect: a key must be HOST, HOST:PORT or \"*\", without a scheme or pattern"
-            )),
-        }
+    for (Key { host, text }, entry) in entries {
+        ensure!(
+            hosts.get(&host).is_none_or(|earlier| *earlier == entry),
+            "{section}.{text:?} differs from another entry for {}, which is the same registry; write one entry",
+            host.0
+        );
+        hosts.insert(host, entry);
     }
-    hosts
+    Ok(hosts)
 }
 
 /// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.
@@ -165,7 +165,7 @@ impl Host {
 }
 
 /// The mirrors of one registry.
-#[derive(Default, Deserialize)]
+#[derive(Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Mirror {
     /// Tried in order, before the registry itself.
@@ -218,7 +218,7 @@ impl TryFrom<String> for Endpoint {
 }
 
 /// How to contact one host.
-#[derive(Default, Deserialize)]
+#[derive(Default, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HostConfig {
     /// Credentials for all pods of the node.

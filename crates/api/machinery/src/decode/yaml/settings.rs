@@ -2,8 +2,8 @@
 
 use super::error::invalid_line;
 use super::scalar::Resolved;
-use super::tree::{self, Content, Document, Duplicate, Node};
-use crate::decode::DecodeError;
+use super::tree::{self, Content, Document, Node};
+use crate::decode::{DecodeError, MAX_FINDINGS};
 
 /// A key and its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,8 +14,8 @@ pub struct Setting {
     pub line: usize,
     /// One value for a scalar, and none for null.
     pub values: Vec<SettingValue>,
-    /// Whether the file has the key more than once. These are its last values.
-    pub is_repeated: bool,
+    /// Whether the values are written as a list. That tells `[]` from a key without a value.
+    pub is_list: bool,
 }
 
 /// A scalar.
@@ -29,10 +29,10 @@ pub struct SettingValue {
     pub boolean: Option<bool>,
 }
 
-/// Reads a flat file, in the order of its keys' names.
+/// Reads a flat file, in the order of its keys' names. A repeated key has one setting for each of its blocks, in the file's order.
 ///
 /// # Errors
-/// As [`super::from_str`], and for nested mappings and lists. A key may be repeated, as in k3s.
+/// As [`super::from_str`], and for nested mappings and lists.
 pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     let text = super::text(bytes)?;
     let only_repeats_keys =
@@ -44,18 +44,30 @@ pub fn settings(bytes: &[u8]) -> Result<Vec<Setting>, DecodeError> {
     tree::with_document(&text, |document| match &document.root.content {
         Content::Scalar(_, Resolved::Null) => Ok(Vec::new()),
         Content::Mapping(entries) => {
-            entries.iter().map(|(key, node)| read_setting(&text, key, node, &document.duplicates)).collect()
+            // The tree remembers no further ones.
+            if let Some(last) = document.duplicates.get(MAX_FINDINGS - 1) {
+                return Err(invalid_line(
+                    last.line,
+                    format!("at most {} keys may be repeated", MAX_FINDINGS - 1),
+                ));
+            }
+
+            let mut settings = Vec::new();
+            for (key, node) in entries.iter() {
+                for earlier in
+                    document.duplicates.iter().filter(|earlier| earlier.key == *key && !earlier.by_merge)
+                {
+                    settings.push(read_setting(&text, key, &earlier.replaced)?);
+                }
+                settings.push(read_setting(&text, key, node)?);
+            }
+            Ok(settings)
         }
         _ => Err(invalid_line(document.root.line, "expected lines of the form `key: value`")),
     })
 }
 
-fn read_setting(
-    text: &str,
-    key: &str,
-    node: &Node<'_>,
-    duplicates: &[Duplicate],
-) -> Result<Setting, DecodeError> {
+fn read_setting(text: &str, key: &str, node: &Node<'_>) -> Result<Setting, DecodeError> {
     let (items, line) = match &node.content {
         Content::Sequence(items) => (&items[..], key_line(text, key, node.line)),
         Content::Mapping(_) => (std::slice::from_ref(node), key_line(text, key, node.line)),
@@ -78,8 +90,8 @@ fn read_setting(
         }
     }
 
-    let is_repeated = duplicates.iter().any(|duplicate| duplicate.line == node.line && !duplicate.by_merge);
-    Ok(Setting { key: key.to_owned(), line, values, is_repeated })
+    let is_list = matches!(node.content, Content::Sequence(_));
+    Ok(Setting { key: key.to_owned(), line, values, is_list })
 }
 
 /// The line of a field such as `profiles[0].plugins`, if the document has it.

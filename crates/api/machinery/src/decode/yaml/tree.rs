@@ -41,7 +41,10 @@ pub(super) enum Content<'a> {
 }
 
 /// A key that was set twice. The last value counts.
-pub(super) struct Duplicate {
+pub(super) struct Duplicate<'a> {
+    pub key: Cow<'a, str>,
+    /// The earlier value.
+    pub replaced: Node<'a>,
     pub line: usize,
     pub message: String,
     /// One of the two values came from a merge key, whose values are meant to be overridden.
@@ -50,7 +53,7 @@ pub(super) struct Duplicate {
 
 pub(super) struct Document<'a> {
     pub root: Node<'a>,
-    pub duplicates: Vec<Duplicate>,
+    pub duplicates: Vec<Duplicate<'a>>,
     /// Something other than empty documents follows.
     pub has_more: bool,
 }
@@ -150,7 +153,7 @@ struct Builder<'a> {
     tab_lines: Vec<usize>,
     open: Vec<OpenCollection<'a>>,
     anchors: BTreeMap<usize, (Node<'a>, Size)>,
-    duplicates: Vec<Duplicate>,
+    duplicates: Vec<Duplicate<'a>>,
     nodes: usize,
     copied: Size,
     root: Option<Node<'a>>,
@@ -380,11 +383,20 @@ impl<'a> Builder<'a> {
             return;
         };
 
-        if entries.contains_key(&name) && self.duplicates.len() < MAX_FINDINGS {
+        if let Some(replaced) = entries.get(&name)
+            && self.duplicates.len() < MAX_FINDINGS
+        {
             let key = if is_string { go_quote(&name) } else { name.to_string() };
             let message = format!("key {key} already set in map");
             let by_merge = is_merged || merged.contains(&name);
-            self.duplicates.push(Duplicate { line: node.line, message, by_merge });
+            let replaced = replaced.clone();
+            self.duplicates.push(Duplicate {
+                key: name.clone(),
+                replaced,
+                line: node.line,
+                message,
+                by_merge,
+            });
         }
 
         if is_merged {

@@ -1,0 +1,61 @@
+//! Decides about a key of a file that is no flag of the command. A slip in the name of a known one is refused, since the setting
+//! would be lost. Any other key may be that of another version or distribution, and is skipped, as in k3s.
+
+use clap::Command;
+use field_support::spelling;
+
+use super::component_args::component_of;
+use super::file_flags::find_flag;
+use super::{ROLES, k3s};
+
+/// What becomes of a key.
+pub(super) enum Verdict {
+    /// The message is a warning.
+    Skipped(String),
+    Refused(String),
+    /// It does not concern this command.
+    Irrelevant,
+}
+
+pub(super) fn evaluate(program: &Command, command: &Command, key: &str) -> Verdict {
+    let is_role = ROLES.contains(&command.get_name());
+    let roles = Vec::from_iter(ROLES.iter().filter_map(|role| program.find_subcommand(role)));
+    if key == "config" && is_role {
+        return Verdict::Refused("a file cannot name another; use drop-ins".to_owned());
+    }
+
+    // One file may serve all machines of a cluster.
+    if let Some(role) = roles.iter().find(|role| find_flag(role, key).is_some()) {
+        let reason = format!("skipped, since only `skiff {}` has this flag", role.get_name());
+        return if is_role { Verdict::Skipped(reason) } else { Verdict::Irrelevant };
+    }
+
+    let mut known = Vec::from_iter(k3s::flags().map(|flag| flag.name).map(|name| -> &str { name }));
+    for flag in roles.iter().copied().chain([command]).flat_map(Command::get_arguments) {
+        known.extend(flag.get_long().filter(|name| !matches!(*name, "config" | "help" | "version")));
+    }
+    let intended = spelling::find_intended(key, &known);
+
+    // The other commands take only a few keys, and must work in an emergency.
+    if !is_role && intended.is_none_or(|name| find_flag(command, name).is_none()) {
+        return Verdict::Irrelevant;
+    }
+    if let Some(name) = intended {
+        return Verdict::Refused(format!("unknown setting; did you mean {name}?"));
+    }
+    match find_component_list(program, command, key) {
+        Some(list) => Verdict::Refused(format!("unknown setting; did you mean {list}: [{key}=VALUE]?")),
+        None => Verdict::Skipped(format!(
+            "unknown setting, skipped; `skiff {} --help` lists the flags",
+            command.get_name()
+        )),
+    }
+}
+
+/// The flag, such as `kubelet-arg`, whose component has a flag of this name.
+fn find_component_list<'a>(program: &Command, command: &'a Command, key: &str) -> Option<&'a str> {
+    command.get_arguments().filter_map(|flag| flag.get_long()).find(|list| {
+        let component = component_of(list).and_then(|name| program.find_subcommand(name));
+        component.is_some_and(|component| find_flag(component, key).is_some())
+    })
+}

@@ -7,9 +7,8 @@ use api_machinery::terminal::escape;
 use clap::{Args, Command};
 use futures::future::LocalBoxFuture;
 use serde_json::Value;
-use settings::config_file;
+use settings::{config_file, time_zone};
 
-use crate::arguments;
 use crate::concerns::Concern;
 use crate::configuration::Configuration;
 use crate::copy::{self, ClusterCopy, ReadOptions, Secrets};
@@ -17,6 +16,7 @@ use crate::machine::{K3S_DATA_DIR, K3S_REGISTRIES, Locations, Machine};
 use crate::plan::{self, Plan};
 use crate::report::{self, Report};
 use crate::target::Target;
+use crate::{arguments, cron_zone, k3s_uninstall};
 
 /// The most unreadable resources that an error names.
 const MAX_ERRORS: usize = 10;
@@ -29,7 +29,7 @@ pub struct ImportFlags {
     pub kubeconfig: Option<PathBuf>,
     /// Only copy your manifests, images, static pods and registries.yaml from k3s's directories on this machine
     #[arg(long, value_name = "K3S_DATA_DIR", num_args = 0..=1, require_equals = true, default_missing_value = K3S_DATA_DIR,
-        conflicts_with_all = ["kubeconfig", "dry_run", "write_config", "skip_unreadable"])]
+        conflicts_with_all = ["kubeconfig", "dry_run", "write_config", "skip_unreadable", "time_zone"])]
     files: Option<PathBuf>,
     /// Data directory of the new server
     #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
@@ -43,6 +43,14 @@ pub struct ImportFlags {
     /// Go on without these resources if they cannot be read, such as widgets.example.com
     #[arg(long, value_name = "RESOURCES", value_delimiter = ',')]
     skip_unreadable: Vec<String>,
+    /// Time zone of the old server, such as Europe/Berlin, for CronJobs that name none; by default it is detected
+    #[arg(long, value_name = "ZONE", value_parser = parse_time_zone)]
+    time_zone: Option<String>,
+}
+
+fn parse_time_zone(name: &str) -> Result<String> {
+    cron_zone::find_zone(name).context("must be an IANA time zone, such as Europe/Berlin or UTC")?;
+    Ok(name.to_owned())
 }
 
 /// Starts the result of a plan in memory, and compares it with the old cluster.
@@ -79,7 +87,18 @@ pub async fn copy_files(flags: &ImportFlags) -> Result<()> {
         skiff_data_dir: &flags.data_dir,
         skiff_config: config_file::DEFAULT_FILE.as_ref(),
     };
-    crate::files::copy(&locations).await
+    crate::files::copy(&locations).await?;
+    guard_uninstall_scripts()
+}
+
+fn guard_uninstall_scripts() -> Result<()> {
+    for script in k3s_uninstall::guard_scripts(Path::new("/"))? {
+        println!(
+            "{} now refuses to run, since it would delete the volumes.",
+            escape(&script.to_string_lossy())
+        );
+    }
+    Ok(())
 }
 
 /// Runs the command.
@@ -99,7 +118,7 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
     let copy = copy::read(&dependencies.client, &options).await.context("cannot read the old cluster")?;
     check_version(&copy.version)?;
     check_complete(&copy, &flags.skip_unreadable)?;
-    let plan = plan::plan(&copy)?;
+    let mut plan = plan::plan(&copy)?;
 
     let hostname = host::system::machine().context("cannot read the hostname")?.hostname.to_lowercase();
     let first_server = report::find_first_server(&copy.objects, &hostname);
@@ -109,7 +128,9 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
         machine.has_k3s = false;
         machine.k3s_arguments.clear();
     }
+    let unknown_zone = keep_cron_hours(&mut plan, &flags, &first_server, &machine)?;
     let mut report = Report::new(&copy, &plan, &first_server, &machine, &dependencies.program)?;
+    report.concerns.extend(unknown_zone);
     report.concerns.extend(check_settings(
         &report.configurations[0],
         &machine,
@@ -138,6 +159,9 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
 
     match target {
         Some(target) if !flags.dry_run => {
+            if machine.has_k3s {
+                guard_uninstall_scripts().context("nothing was imported")?;
+            }
             target.write(&plan)?;
             println!("\nWrote {}. The old cluster is unchanged.", escape(&flags.data_dir.to_string_lossy()));
             println!("Stop it and its pods before you start Skiff: both use the same volumes.");
@@ -149,6 +173,39 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
         println!("The first server needs: {}", escape(&report::format_flags(&plan)));
     }
     Ok(())
+}
+
+/// Gives the CronJobs the old server's time zone. If that is unknown, an import fails, and a dry run has a concern.
+fn keep_cron_hours(
+    plan: &mut Plan,
+    flags: &ImportFlags,
+    first_server: &Value,
+    machine: &Machine,
+) -> Result<Option<Concern>> {
+    const PROBLEM: &str =
+        "The old server's time zone is unknown, so CronJobs without a timeZone could run at other hours.";
+    const REMEDY: &str = "Pass --time-zone with the zone that timedatectl shows there.";
+
+    let mut zones = Vec::from_iter(
+        [machine.k3s_time_zone.clone(), time_zone::of_environment(), time_zone::of_host(Path::new("/"))]
+            .into_iter()
+            .flatten(),
+    );
+    let candidates = if machine.has_k3s {
+        let is_first_reliable = !zones.is_empty();
+        zones.push("UTC".to_owned());
+        cron_zone::Candidates { zones, is_first_reliable }
+    } else {
+        // Other distributions run the controller manager in a container, whose zone is UTC.
+        zones.insert(0, "UTC".to_owned());
+        cron_zone::Candidates { zones, is_first_reliable: !arguments::is_k3s(first_server) }
+    };
+
+    match flags.time_zone.clone().or_else(|| cron_zone::infer(&plan.objects, &candidates)) {
+        Some(zone) => cron_zone::apply(plan, &zone).map(|()| None),
+        None if flags.dry_run => Ok(Some(Concern::new(PROBLEM.to_owned(), REMEDY))),
+        None => bail!("{PROBLEM} {REMEDY} Nothing was written"),
+    }
 }
 
 fn read_machine(first_server: &Value, data_dir: &Path) -> Machine {

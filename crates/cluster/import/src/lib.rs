@@ -3,6 +3,7 @@
 //! [`copy`] reads a cluster, also for `skiff what-if`, and `machine` reads the files of k3s and Skiff on this machine. `plan`
 //! decides what is left out and what changes, `configuration` derives each machine's `config.yaml`, and `concerns` lists what
 //! would be worse than today. These three are pure. `report` prints the result, and `target` writes the data directory.
+//! `k3s_uninstall` keeps k3s's scripts from deleting the volumes afterwards.
 
 #[macro_use]
 extern crate printing;
@@ -12,7 +13,9 @@ pub mod command;
 mod concerns;
 mod configuration;
 pub mod copy;
+mod cron_zone;
 mod files;
+pub mod k3s_uninstall;
 mod machine;
 pub mod networks;
 mod plan;

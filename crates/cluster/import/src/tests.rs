@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::{Plan, plan};
 use crate::copy::ClusterCopy;
+use crate::cron_zone;
 use crate::machine::{Locations, Machine};
 use crate::report::{Report, find_first_server, format_flags};
 
@@ -366,4 +367,39 @@ fn files_and_variables_that_only_k3s_has_are_named() {
     assert!(report.lost_encryption[0].problem.contains("VPN"));
     let named = ["HTTPS_PROXY", "registries.yaml", "config.toml.tmpl", "traefik-config.yaml"];
     assert_concerns(&report, &named, &["secret", "NO_PROXY", "coredns.yaml", "copied.yaml"]);
+}
+
+#[test]
+fn cron_jobs_get_the_zone_that_explains_their_last_runs() {
+    let cron_job = |name: &str, spec: Value, last_run: Value| {
+        object(
+            "batch/v1",
+            "CronJob",
+            "shop",
+            name,
+            json!({"spec": spec, "status": {"lastScheduleTime": last_run}}),
+        )
+    };
+    let infer = |last_run: Value, is_first_reliable: bool| {
+        let zones = ["Asia/Tokyo", "Europe/Berlin", "UTC"].map(str::to_owned).to_vec();
+        let copy = copy_of(&[cron_job("nightly", json!({"schedule": "0 3 * * *"}), last_run)]);
+        cron_zone::infer(&copy.objects, &cron_zone::Candidates { zones, is_first_reliable })
+    };
+    assert_eq!(infer("2026-07-01T01:00:00Z".into(), true).as_deref(), Some("Europe/Berlin"));
+    assert_eq!(infer("2026-07-01T03:00:00Z".into(), true).as_deref(), Some("UTC"));
+    assert_eq!(infer("2026-07-01T10:00:00Z".into(), true), None, "it is none of them");
+    assert_eq!(infer(Value::Null, true).as_deref(), Some("Asia/Tokyo"));
+    assert_eq!(infer(Value::Null, false), None);
+
+    let mut plan = plan_of(&[
+        cron_job("a-plain", json!({"schedule": "@daily"}), Value::Null),
+        cron_job("b-own", json!({"schedule": "@daily", "timeZone": "Etc/UTC"}), Value::Null),
+        cron_job("c-prefixed", json!({"schedule": "TZ=Asia/Tokyo 0 3 * * *"}), Value::Null),
+    ])
+    .expect("a plan");
+    cron_zone::apply(&mut plan, "Europe/Berlin").expect("applied");
+    let zones = Vec::from_iter(
+        plan.objects.list("cronjobs.batch").map(|cron_job| cron_job["spec"]["timeZone"].clone()),
+    );
+    assert_eq!(zones, [json!("Europe/Berlin"), json!("Etc/UTC"), Value::Null]);
 }

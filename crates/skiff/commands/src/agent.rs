@@ -97,6 +97,8 @@ async fn start_components(
         components.spawn_boxed(registration.apply(kubelet_context.clone(), node.name()?, Writer::Agent));
     }
 
+    base.tasks.spawn_boxed(crate::k3s_volumes::protect(kubelet_context.clone(), node.name()?));
+
     let policy_marker = Some(node.data_dir.join("agent/network-policy-active"));
     let enforcement =
         node.network_policy.start(&mut components, proxy_context.clone(), node.name()?, policy_marker);

@@ -21,6 +21,7 @@ mod help;
 mod high_availability;
 mod host_changes;
 mod import;
+mod k3s_volumes;
 mod load_balancers;
 mod local_storage;
 mod logging;

@@ -149,6 +149,6 @@ fn next_run(spec: &Value, now: Timestamp) -> Option<Timestamp> {
     if spec["suspend"] == true {
         return None;
     }
-    let zone = TimeZone::get(spec.str_field("timeZone")).unwrap_or_else(|_| TimeZone::system());
+    let zone = TimeZone::get(spec.str_field("timeZone")).unwrap_or(TimeZone::UTC);
     Some(Schedule::parse(spec.str_field("schedule")).ok()?.next(&now.to_zoned(zone))?.timestamp())
 }

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::distribution::{Distribution, built_in_kind, is_in_traefik_release};
 use crate::copy::{Objects, describe};
+use crate::{arguments, k3s_uninstall};
 
 /// The annotation with the policy that a volume or a snapshot had in the old cluster.
 const OLD_POLICY: &str = "skiff.dev/policy-before-import";
@@ -109,9 +110,13 @@ fn protect_volume(volume: &mut Value) -> Option<String> {
     }
 
     let (directory, _) = volume["spec"][source].str_field("path").rsplit_once('/')?;
-    Some(format!(
-        "Volumes stay in {directory}. Do not run the old distribution's uninstall script, which may delete them."
-    ))
+    if directory.strip_prefix('/') == Some(k3s_uninstall::STORAGE) {
+        return Some(format!(
+            "When a node starts, {directory} becomes a link to /{}. Point the host's backups there.",
+            k3s_uninstall::MOVED_STORAGE
+        ));
+    }
+    Some(format!("Volumes stay in {directory}. Keep it when you remove the old distribution."))
 }
 
 fn retain(object: &mut Value, field: &str) {
@@ -143,6 +148,9 @@ fn reset_pod(pod: &mut Value) -> Option<String> {
 
 /// The Node keeps its labels, taints and pod CIDR. An agent may take its name only while it is known to be down.
 fn reset_node(node: &mut Value, now: Timestamp) {
+    if arguments::is_k3s(node) {
+        meta::set_annotation(node, k3s_uninstall::IMPORTED_FROM, "k3s");
+    }
     remove_finalizers(node, &|name| {
         matches!(name, "wrangler.cattle.io/node" | "wrangler.cattle.io/managed-etcd-controller")
     });

@@ -6,6 +6,7 @@ mod always_pull_images;
 pub mod authority;
 pub mod certificates;
 mod claim_resize;
+mod cron_job_time_zone;
 mod default_ingress_class;
 mod default_storage_class;
 mod default_toleration_seconds;
@@ -234,6 +235,7 @@ impl Admission {
         }
 
         authority::validate(lookup, &self.authorizer, request).await?;
+        warnings.extend(cron_job_time_zone::warn(settings.host_time_zone.as_deref(), request));
         Ok(warnings)
     }
 }

@@ -62,6 +62,8 @@ pub struct AdmissionSettings {
     pub webhook_credentials: BTreeMap<String, CredentialsFile>,
     /// Set only in a copy of a cluster. No flag or file sets it.
     pub webhook_stand_in: Option<Arc<dyn WebhookStandIn>>,
+    /// The server's time zone, unless it is UTC.
+    pub host_time_zone: Option<String>,
     pub(super) pod_security: PodSecuritySettings,
     pub(super) event_limits: Vec<EventLimit>,
     pub(super) node_selectors: NodeSelectors,
@@ -75,6 +77,7 @@ impl Default for AdmissionSettings {
             limited_resources: Vec::new(),
             webhook_credentials: BTreeMap::new(),
             webhook_stand_in: None,
+            host_time_zone: None,
             pod_security: PodSecuritySettings::default(),
             event_limits: Vec::new(),
             node_selectors: NodeSelectors::new(),

@@ -202,13 +202,14 @@ impl ApiserverSettings {
         Ok(Methods { anonymous, bootstrap_tokens, sign_in })
     }
 
-    /// The admission plugins and their configuration.
-    pub fn admission(&self) -> Result<Arc<AdmissionSettings>> {
+    /// The admission plugins and their configuration. `host_time_zone` is the server's, unless that is UTC.
+    pub fn admission(&self, host_time_zone: Option<String>) -> Result<Arc<AdmissionSettings>> {
         let file = self.admission_control_config_file.as_deref();
         let mut settings =
             AdmissionSettings::new(&self.enable_admission_plugins, &self.disable_admission_plugins, file)?;
         settings.toleration_seconds =
             [self.default_not_ready_toleration_seconds, self.default_unreachable_toleration_seconds];
+        settings.host_time_zone = host_time_zone;
         Ok(Arc::new(settings))
     }
 

@@ -130,7 +130,7 @@ impl ComponentArgs {
             methods,
             limits: flags.limits(),
             tokens: flags.token_options()?,
-            admission: flags.admission()?,
+            admission: flags.admission(settings::time_zone::other_than_utc())?,
         })
     }
 

@@ -65,7 +65,7 @@ async fn serve(
     let kubelets = Arc::new(kubelets(&flags)?);
     let Some(tokens) = shutdown.run_until_cancelled(flags.tokens(&entropy)).await else { return Ok(()) };
     let tokens = Arc::new(tokens?);
-    let admission = flags.settings.admission()?;
+    let admission = flags.settings.admission(settings::time_zone::other_than_utc())?;
     let methods = flags.methods()?;
 
     let address = SocketAddr::new(flags.bind_address, flags.secure_port);

@@ -47,6 +47,10 @@ fn a_cluster_moves_from_k3s_goes_back_and_moves_again() {
     assert_eq!(verbs.trim(), "get list", "the old cluster is only read");
 
     first.wait_for(&sql(SKIFF, "db.shop", "select sum(id) from orders"), "sum|1");
+    for host in &hosts {
+        host.try_run("k3s-uninstall.sh").expect_err("it is guarded");
+        host.wait_for("readlink /var/lib/rancher/k3s/storage", "k3s-storage");
+    }
     replacements_take_over(first);
     nothing_of_k3s_is_left(first, &old_token);
     assert_eq!(read_identities(first, SKIFF), identities);
@@ -89,7 +93,8 @@ fn install_k3s(hosts: &[Host<'_>]) {
              mkdir -p /var/lib/kubelet /var/lib/rancher/k3s/{{agent/images,data,server/manifests,storage}}
              cp {repository}/out/images/busybox.tar /var/lib/rancher/k3s/agent/images
              printf 'apiVersion: audit.k8s.io/v1\\nkind: Policy\\nrules: [{{level: None}}]' >{AUDIT_POLICY}
-             cd /usr/local/bin; echo '#!/bin/sh' >k3s; printf '#!/bin/sh\\nk3s killall' >k3s-killall.sh; chmod +x k3s*
+             cd /usr/local/bin; echo '#!/bin/sh' >k3s; printf '#!/bin/sh\\nk3s killall' >k3s-killall.sh
+             printf '#!/bin/sh\\nrm -rf /var/lib/rancher/k3s' >k3s-uninstall.sh; chmod +x k3s*
              ln -s k3s crictl; ln -s {repository}/out/bin/helm ."
         ));
     }

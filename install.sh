@@ -15,7 +15,7 @@ usage: install.sh server [FLAG...]                    a control plane and a node
        install.sh agent --server URL --token TOKEN    a further node; the default if SKIFF_URL is set
        install.sh binary                              only the binary; the default for other users
 
-On a machine that has the service, it upgrades Skiff, and keeps the service's flags unless you give new ones.
+On a machine that has the service, it upgrades Skiff, and adds your flags to the service's. --reset-flags drops the earlier ones.
 
   INSTALL_SKIFF_URL       the address of a directory with SHA256SUMS and the tarballs, such as a mirror or file:///PATH
   INSTALL_SKIFF_BIN_DIR   where `binary` puts it; by default ~/.local/bin, or /usr/local/bin for root

@@ -52,7 +52,14 @@ if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
 fi
 
 if { runs_package server || runs_package agent; } && ! /usr/bin/skiff service check-upgrade; then
-  echo "skiff: the service was not restarted. Remove the cause ('skiff install' changes its flags), and then run: dnf reinstall skiff" >&2
+  # Otherwise the next restart or reboot would fail.
+  for role in server agent; do
+    pid=$(systemctl show --property MainPID --value skiff-$role)
+    if [ "${pid:-0}" != 0 ]; then
+      install "/proc/$pid/exe" /usr/bin/.skiff.previous && sync /usr/bin/.skiff.previous && mv -f /usr/bin/.skiff.previous /usr/bin/skiff
+    fi
+  done
+  echo "skiff: the service keeps its binary, and was not restarted. Remove the cause ('skiff install' changes its flags), and then run: dnf reinstall skiff" >&2
   exit 1
 fi
 if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then
@@ -69,6 +76,6 @@ done
 # Only this binary can stop the containers and remove the packet rules.
 %preun
 if [ "$1" = 0 ] && grep -qs '^ExecStart="/usr/bin/skiff"' /etc/systemd/system/skiff-server.service /etc/systemd/system/skiff-agent.service; then
-  echo "skiff: a service still uses this package. Run 'skiff uninstall --keep-data' first, or 'skiff uninstall' to delete the cluster too." >&2
+  echo "skiff: a service still uses this package. Run 'skiff uninstall' first, which keeps volumes and snapshots." >&2
   exit 1
 fi

@@ -108,7 +108,7 @@ after_the_remedy() {
 
   step "uninstall"
   openrc boot
-  skiff uninstall
+  skiff uninstall --delete-data
   prints "" find /etc /var/lib /var/log /usr/local -name '*skiff*'
 }
 

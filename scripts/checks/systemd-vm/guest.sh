@@ -231,7 +231,7 @@ purge() {
     echo "the package was removed while its service runs"
     return 1
   fi
-  skiff uninstall
+  skiff uninstall --delete-data
   apt-get purge --yes skiff >/dev/null
 
   prints $'lost+found\nphoto' ls -A $data

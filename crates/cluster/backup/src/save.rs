@@ -95,6 +95,15 @@ impl Installation {
         .await
     }
 
+    /// Takes the snapshot that outlives an uninstall. No retention applies to it.
+    pub async fn save_before_uninstall(mut self) -> Result<PathBuf> {
+        self.add_server_settings()?;
+        let path = self.next_path("final");
+        let target = path.clone();
+        run_on_blocking_thread(Box::new(move || self.save_from_outside(&target).map(drop))).await?;
+        Ok(path)
+    }
+
     /// Adds the settings that the server had at its last start, and that these flags lack.
     pub(crate) fn add_server_settings(&mut self) -> Result<()> {
         if let Some(record) = ServerRecord::read(&self.data_dir) {

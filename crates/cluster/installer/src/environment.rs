@@ -31,33 +31,81 @@ pub fn service_variables(all: &BTreeMap<OsString, OsString>) -> Result<BTreeMap<
     Ok(kept)
 }
 
-/// Writes the file. Without variables an existing one is left alone, since `sudo` drops them by default.
-pub fn write(path: &Path, variables: &BTreeMap<String, String>) -> Result<()> {
-    warn_of_unset_variables(path, variables);
-    if variables.is_empty() {
-        return Ok(());
-    }
-
-    let text: String =
-        variables.iter().map(|(name, value)| format!("{name}={}\n", quote_value(value))).collect();
-    host::files::write_atomic(path, text.as_bytes(), 0o600)
-        .with_context(|| format!("cannot write {}", path.display()))?;
-    println!("wrote {} with {}", path.display(), variables.keys().cloned().collect::<Vec<_>>().join(", "));
-    Ok(())
+/// An environment file, which an administrator may have edited. Its other lines stay as they are, since `sudo` drops the variables
+/// that an earlier `skiff install` had.
+#[derive(Default)]
+pub struct EnvironmentFile {
+    path: PathBuf,
+    lines: Vec<String>,
+    has_changed: bool,
 }
 
-/// Warns about each variable of the existing file that is not in `variables`.
-fn warn_of_unset_variables(path: &Path, variables: &BTreeMap<String, String>) {
-    let effect = if variables.is_empty() { "stays in" } else { "is not set now, and is removed from" };
-    let existing = offload::fs::read_to_string(path).unwrap_or_default();
+impl EnvironmentFile {
+    /// A missing file is empty.
+    pub fn read(path: PathBuf) -> Result<Self> {
+        let text = match offload::fs::read_to_string(&path) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
+            read => read.with_context(|| format!("cannot read {}", path.display()))?,
+        };
+        Ok(Self { path, lines: text.lines().map(str::to_owned).collect(), has_changed: false })
+    }
 
-    for line in existing.lines().filter(|line| !line.starts_with('#')) {
-        if let Some((name, _)) = line.split_once('=')
-            && !variables.contains_key(name)
-        {
-            eprintln!("warning: {} {effect} {}", name.escape_debug(), path.display());
+    /// Its variables, in the order of their lines.
+    pub fn variables(&self) -> impl Iterator<Item = (&str, String)> {
+        self.lines
+            .iter()
+            .filter_map(|line| split_assignment(line))
+            .map(|(name, value)| (name, read_word(value).0))
+    }
+
+    pub fn remove(&mut self, is_removed: impl Fn(&str) -> bool) {
+        let count = self.lines.len();
+        self.lines.retain(|line| !split_assignment(line).is_some_and(|(name, _)| is_removed(name)));
+        self.has_changed |= self.lines.len() != count;
+    }
+
+    pub fn set(&mut self, name: &str, value: &str) {
+        self.remove(|other| other == name);
+        self.lines.push(format!("{name}={}", quote_value(value)));
+        self.has_changed = true;
+    }
+
+    /// Writes the file, if it has changed.
+    pub fn write(&self) -> Result<()> {
+        if !self.has_changed {
+            return Ok(());
+        }
+
+        let text: String = self.lines.iter().map(|line| format!("{line}\n")).collect();
+        host::files::write_atomic(&self.path, text.as_bytes(), 0o600)
+            .with_context(|| format!("cannot write {}", self.path.display()))?;
+
+        let names = Vec::from_iter(self.variables().map(|(name, _)| name.escape_debug().to_string()));
+        let names = if names.is_empty() { "no variables".to_owned() } else { names.join(", ") };
+        println!("wrote {} with {names}", self.path.display());
+        Ok(())
+    }
+}
+
+fn split_assignment(line: &str) -> Option<(&str, &str)> {
+    let (name, value) = line.trim().trim_start_matches("export ").split_once('=')?;
+    (!name.starts_with(['#', ';'])).then(|| (name.trim(), value.trim_start()))
+}
+
+/// Removes the quotes of a shell from the text up to the end of its line, and returns that and the rest.
+pub(crate) fn read_word(text: &str) -> (String, &str) {
+    let mut word = String::new();
+    let mut quote = None;
+    let mut letters = text.char_indices();
+    while let Some((index, letter)) = letters.next() {
+        match letter {
+            '\n' if quote.is_none() => return (word, &text[index..]),
+            '"' | '\'' if quote.is_none_or(|open| open == letter) => quote = quote.xor(Some(letter)),
+            '\\' if quote != Some('\'') => word.extend(letters.next().map(|(_, escaped)| escaped)),
+            plain => word.push(plain),
         }
     }
+    (word, "")
 }
 
 /// Quotes a value so that systemd and a shell read it as it is.
@@ -95,9 +143,15 @@ mod tests {
             ("https_proxy", "u:$\"@p"),
         ];
         let all = all.map(|(name, value)| (name.into(), value.into())).into();
-        write(&root.path().join(file("agent")), &service_variables(&all).expect("valid")).expect("written");
-        write(&root.path().join(file("agent")), &BTreeMap::new()).expect("left alone");
         let path = root.path().join(file("agent"));
+        let mut environment = EnvironmentFile::read(path.clone()).expect("none yet");
+        for (name, value) in service_variables(&all).expect("valid") {
+            environment.set(&name, &value);
+        }
+        environment.write().expect("written");
+
+        let read = EnvironmentFile::read(path.clone()).expect("a file");
+        assert_eq!(read.variables().last(), Some(("https_proxy", "u:$\"@p".to_owned())));
         let text = std::fs::read_to_string(&path).expect("a file");
         assert_eq!(text, "SKIFF_URL=https://a:6443\nhttps_proxy=\"u:\\$\\\"@p\"\n");
         assert_eq!(path.stat().expect("metadata").mode() & 0o777, 0o600);

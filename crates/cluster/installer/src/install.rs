@@ -1,7 +1,6 @@
 //! `skiff install`: installs this binary and a service of systemd or OpenRC that runs it with the given flags. Installing again
-//! replaces both; a running Skiff is unaffected until it restarts.
+//! replaces the binary, and adds to the service's flags and variables; a running Skiff is unaffected until it restarts.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,10 +11,13 @@ use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use offload::PathExt;
 use settings::command_line::Origin;
+use settings::command_line::reinstall::{self, Merged};
 
+use crate::environment::EnvironmentFile;
+use crate::installed::Installed;
 use crate::joining::StartOutcome;
 use crate::service::{
-    BINARY, ParseService, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
+    BINARY, ParseService, ROLES, Service, UNIT_DIRECTORY, install_binary, is_packaged, is_systemd_running,
     systemctl, unit_name,
 };
 use crate::trial::Trial;
@@ -23,6 +25,7 @@ use crate::{environment, joining, node_check, openrc, secrets, units, versions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
+const RESET_FLAGS: &str = "--reset-flags";
 
 /// Flags of `skiff install`.
 #[derive(Args, Clone, Debug)]
@@ -30,16 +33,20 @@ pub struct InstallFlags {
     /// Install below this directory, such as a machine image, without starting the service
     #[arg(long, default_value = "/")]
     pub root: PathBuf,
+    /// Drop the installed service's flags and SKIFF_ variables, which are otherwise kept unless you replace them
+    #[arg(long)]
+    pub reset_flags: bool,
     /// Command for the unit to run: `server` or `agent`, with its flags
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, num_args = 1.., default_value = "server", value_name = "COMMAND")]
     pub command: Vec<String>,
 }
 
-/// Writes the files, and on a running machine starts the service and waits for its self-test.
-pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
+/// Writes the files, and on a running machine starts the service and waits for its self-test. `program` defines the flags.
+pub async fn run(flags: InstallFlags, program: clap::Command, parse: ParseService) -> Result<()> {
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
-    let Service { role, token, line, data_dir, installation, node, server } = parse(&flags.command, &origin)?;
+    let (service, mut environment) = parse_with_earlier_flags(&flags, &program, &origin, parse)?;
+    let Service { role, token, line, data_dir, installation, node, server } = service;
 
     data_dir::ownership::refuse_foreign(&flags.root.join(data_dir.strip_prefix("/").unwrap_or(&data_dir)))?;
     secrets::refuse_s3_secrets(&line, installation.is_some_and(|installation| installation.uses_s3()))?;
@@ -52,7 +59,9 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
     let typed: Vec<String> =
         typed.collect::<Option<_>>().context("the working directory is not valid UTF-8")?;
     origin.environment.extend(line.variables);
-    let variables = environment::service_variables(&origin.environment)?;
+    for (name, value) in environment::service_variables(&origin.environment)? {
+        environment.set(&name, &value);
+    }
 
     if flags.root == Path::new("/") {
         versions::check_replacement(parse, versions::ServiceFlags::Replaced)
@@ -83,7 +92,7 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         uses_openrc: openrc::manages(&flags.root),
     };
 
-    let path = service.write(&variables).map_err(explain_read_only)?;
+    let path = service.write(&environment).map_err(explain_read_only)?;
     if packaged {
         println!("wrote {}", path.display())
     } else {
@@ -109,6 +118,47 @@ pub async fn run(flags: InstallFlags, parse: ParseService) -> Result<()> {
         Ok(_) => Ok(()),
         Err(error) => Err(service.with_log(error).await),
     }
+}
+
+/// Parses the new command line together with what it keeps of the installed service. Also returns the variables that stay.
+fn parse_with_earlier_flags(
+    flags: &InstallFlags,
+    program: &clap::Command,
+    origin: &Origin,
+    parse: ParseService,
+) -> Result<(Service, EnvironmentFile)> {
+    // It may also follow the role, as all flags of install.sh do.
+    let mut command = flags.command.clone();
+    command.retain(|word| word != RESET_FLAGS);
+    let resets = flags.reset_flags || command.len() < flags.command.len();
+
+    let role = command.iter().find_map(|word| ROLES.into_iter().find(|role| *role == word.as_str()));
+    let mut installed = Installed::read(&flags.root, role.unwrap_or("server"))?;
+    let Merged { command, kept, replaced_variables } = match &installed.command {
+        Some(earlier) if !resets => reinstall::merge(program, earlier, &command, origin),
+        _ => Merged { command, ..Merged::default() },
+    };
+
+    installed.environment.remove(|name| {
+        let is_emptied =
+            origin.environment.get(std::ffi::OsStr::new(name)).is_some_and(|value| value.is_empty());
+        is_emptied
+            || (resets && name.starts_with("SKIFF_"))
+            || replaced_variables.iter().any(|replaced| replaced == name)
+    });
+    let mut origin = origin.clone();
+    let has_new_token = origin.variable("SKIFF_TOKEN").is_some();
+    installed.environment.remove(|name| has_new_token && name == "SKIFF_TOKEN");
+    installed.add_variables_to(&mut origin);
+
+    if kept.is_empty() {
+        return Ok((parse(&command, &origin)?, installed.environment));
+    }
+    let kept = api_machinery::terminal::escape(&kept.join(", "));
+    let service = parse(&command, &origin)
+        .with_context(|| format!("with the service's earlier {kept}, which {RESET_FLAGS} drops"))?;
+    println!("keeping the service's {kept}; {RESET_FLAGS} drops earlier flags");
+    Ok((service, installed.environment))
 }
 
 /// Whether systemd or OpenRC is running, so that a service can be started.
@@ -148,7 +198,7 @@ impl NewService<'_> {
     }
 
     /// Returns the path of the unit or script.
-    fn write(&self, variables: &BTreeMap<String, String>) -> Result<PathBuf> {
+    fn write(&self, environment: &EnvironmentFile) -> Result<PathBuf> {
         let Self { root, role, program, command, data_dir, .. } = self;
         let path = root.join(if self.uses_openrc {
             openrc::script_file(role)
@@ -159,13 +209,12 @@ impl NewService<'_> {
         offload::fs::create_dir_all(directory)
             .with_context(|| format!("cannot create {}", directory.display()))?;
 
+        environment.write()?;
         if self.uses_openrc {
-            environment::write(&root.join(openrc::environment_file(role)), variables)?;
             let script = openrc::render(role, program, command, data_dir);
             host::files::write_atomic(&path, script.as_bytes(), 0o755)
                 .with_context(|| format!("cannot write {}", path.display()))?;
         } else {
-            environment::write(&root.join(environment::file(role)), variables)?;
             let unit = units::render(role, program, command);
             units::Units { root, role, binary: program, data_dir }.write(&unit)?;
         }
@@ -266,6 +315,22 @@ mod tests {
         Ok(service)
     }
 
+    fn program() -> clap::Command {
+        let flags =
+            ["https-listen-port", "data-dir", "token", "server"].map(|name| clap::Arg::new(name).long(name));
+        clap::Command::new("skiff")
+            .subcommands(ROLES.map(|role| clap::Command::new(role).args(flags.clone())))
+    }
+
+    async fn install(root: &Path, line: &str) -> Result<()> {
+        run(
+            InstallFlags { root: root.to_owned(), reset_flags: false, command: words(line) },
+            program(),
+            parse,
+        )
+        .await
+    }
+
     fn words(text: &str) -> Vec<String> {
         text.split(' ').map(str::to_owned).collect()
     }
@@ -288,10 +353,9 @@ mod tests {
     #[tokio::test]
     async fn the_unit_holds_no_secret() {
         let root = tempfile::tempdir().expect("a directory");
-        let install =
-            |line: &str| run(InstallFlags { root: root.path().to_owned(), command: words(line) }, parse);
-        install("agent --token id.secret --server https://a").await.expect("installed");
-        let error = install("agent --server https://user:secret@a").await.expect_err("a password");
+        install(root.path(), "agent --token id.secret --server https://a").await.expect("installed");
+        let error =
+            install(root.path(), "agent --server https://user:secret@a").await.expect_err("a password");
         assert!(!error.to_string().contains("secret"), "{error}");
         let read = |path: &str| std::fs::read_to_string(root.path().join(path)).expect("a file");
         let unit = read("etc/systemd/system/skiff-agent.service");
@@ -304,9 +368,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a directory");
 
         for port in ["7443", "8443"] {
-            let command = words(&format!("server --https-listen-port {port}"));
-            let flags = InstallFlags { root: root.path().to_owned(), command };
-            run(flags, parse).await.expect("installed");
+            install(root.path(), &format!("server --https-listen-port {port}")).await.expect("installed");
             let unit = std::fs::read_to_string(root.path().join(UNIT_DIRECTORY).join("skiff-server.service"))
                 .expect("a unit");
             assert!(unit.contains(port), "{unit}");

@@ -106,6 +106,18 @@ stop_post() {{
     )
 }
 
+/// The arguments that [`render`] has written into a script.
+pub(crate) fn read_arguments(script: &str) -> Vec<String> {
+    let mut arguments = Vec::new();
+    let mut rest = script;
+    while let Some((_, assigned)) = rest.split_once(&format!("\nargument{}=", arguments.len())) {
+        let (argument, after) = crate::environment::read_word(assigned);
+        arguments.push(argument);
+        rest = after;
+    }
+    arguments
+}
+
 fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
@@ -129,5 +141,6 @@ mod tests {
             + "eval printf %s, $command_args";
         let output = host::process::run("sh", &["-c", &script]).await.expect("a valid script");
         assert_eq!(String::from_utf8_lossy(&output.stdout), arguments.join(",") + ",");
+        assert_eq!(read_arguments(&script), arguments);
     }
 }

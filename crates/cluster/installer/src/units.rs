@@ -245,22 +245,31 @@ pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
     }
 
     let [service] = services.as_slice() else { return Ok(None) };
-    Ok(service.lines().find_map(|line| line.strip_prefix("ExecStart=")).map(split_command))
+    Ok(read_command(service))
 }
 
-/// The inverse of [`quote_argument`], for each word of a command. An administrator may have added words without quotes.
+/// The program and the arguments of a service. An administrator may have spread them over several lines.
+pub(crate) fn read_command(service: &str) -> Option<Vec<String>> {
+    let lines = Vec::from_iter(service.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])));
+    let text = lines.join("\n").replace("\\\n", " ");
+    text.lines().rev().find_map(|line| line.strip_prefix("ExecStart=")).map(split_command)
+}
+
+/// The inverse of [`quote_argument`], for each word of a command. An administrator may have added words with other quotes or none.
 fn split_command(command: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    let mut is_quoted = false;
+    let mut words = Vec::new();
+    let mut word: Option<String> = None;
+    let mut quote = None;
     let mut letters = command.chars().peekable();
     while let Some(letter) = letters.next() {
         let meant = match letter {
-            '"' => {
-                is_quoted = !is_quoted;
+            '"' | '\'' if quote.is_none_or(|open| open == letter) => {
+                quote = quote.xor(Some(letter));
+                word.get_or_insert_default();
                 continue;
             }
-            ' ' if !is_quoted => {
-                words.push(String::new());
+            ' ' | '\t' if quote.is_none() => {
+                words.extend(word.take());
                 continue;
             }
             '\\' if letters.next_if_eq(&'n').is_some() => '\n',
@@ -268,10 +277,9 @@ fn split_command(command: &str) -> Vec<String> {
             '%' | '$' => letters.next_if_eq(&letter).unwrap_or(letter),
             plain => plain,
         };
-        if let Some(word) = words.last_mut() {
-            word.push(meant);
-        }
+        word.get_or_insert_default().push(meant);
     }
+    words.extend(word);
     words
 }
 
@@ -370,5 +378,11 @@ mod tests {
         let words = ["server", "--data-dir=/a b/100%", "$x\\n\"\n"];
         let command = words.map(quote_argument).join(" ") + " -d /own";
         assert_eq!(split_command(&command), [&words[..], &["-d", "/own"]].concat());
+
+        let edited = "[Service]\nExecStart=/skiff  server \\\n# --gone \\\n\t--node-label 'a=b c' \"it's\" \"\"\nKillMode=process";
+        assert_eq!(
+            read_command(edited).expect("a command"),
+            ["/skiff", "server", "--node-label", "a=b c", "it's", ""]
+        );
     }
 }

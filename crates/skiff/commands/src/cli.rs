@@ -187,7 +187,7 @@ pub enum Command {
     Upgrade(Box<crate::upgrade::UpgradeFlags>),
     /// Stop everything on this machine, including pods and etcd, and delete nothing
     Stop(StopFlags),
-    /// Stop Skiff and remove everything that it created on this machine
+    /// Stop Skiff and remove it from this machine, except its volumes and snapshots
     Uninstall(UninstallFlags),
     /// Steps that the services and packages run
     #[command(subcommand, hide = true)]

@@ -54,7 +54,6 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Result};
 use cli::Command;
-use installer::service_command::ServiceCommand;
 use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
@@ -271,17 +270,14 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         }
         Command::CheckPanics => panic_check::run().await,
         Command::CheckConfig(flags) => checks::run(flags).await,
-        Command::Install(flags) => installer::install::run(flags, validation::parse_new_service).await,
-        Command::Upgrade(flags) => upgrade::run(*flags, cli::parse_service, shutdown).await,
-        Command::Service(command @ ServiceCommand::CheckUpgrade) => {
+        Command::Install(flags) => validation::install(flags).await,
+        Command::Upgrade(flags) => upgrade::run(*flags, validation::parse_kept_service, shutdown).await,
+        Command::Service(command) => {
             installer::service_command::run(command, validation::parse_kept_service, shutdown.cancelled())
                 .await
         }
-        Command::Service(command) => {
-            installer::service_command::run(command, cli::parse_service, shutdown.cancelled()).await
-        }
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
-        Command::Uninstall(flags) => installer::uninstall::run(flags).await,
+        Command::Uninstall(flags) => installer::uninstall::run(flags, cli::parse_service).await,
         Command::Cluster(_) | Command::Tool(_) | Command::WhatIf(_) => unreachable!("run above"),
     }
 }

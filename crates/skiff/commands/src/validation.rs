@@ -53,8 +53,13 @@ fn exit_with_invalid_settings(error: anyhow::Error) -> ! {
     clap::Error::raw(ErrorKind::InvalidValue, message + "\n").exit()
 }
 
+/// Runs `skiff install`.
+pub async fn install(flags: installer::install::InstallFlags) -> Result<()> {
+    installer::install::run(flags, Flags::command(), parse_new_service).await
+}
+
 /// Parses the command line of a service that `install` is about to start, and refuses one that would not start.
-pub fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
+fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
     let service = parse_service(command, origin)?;
     // While an image is built, the files that the flags name may still be missing.
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
@@ -75,6 +80,9 @@ pub fn parse_kept_service(command: &[String], origin: &Origin) -> Result<Service
     if let Command::Server(flags) = &command {
         flags.installation()?.check_destinations()?;
         managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir)?;
+        // The running server has logged the warnings.
+        let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
+        crate::server::validate(flags).map_err(|error| service.line.locate(error))?;
     }
     Ok(service)
 }

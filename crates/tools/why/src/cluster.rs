@@ -65,7 +65,7 @@ const LASTING_PROBLEMS: [LastingProblem; 6] = [
     LastingProblem {
         problem: problem::NODE_DELETED,
         what: "it was deleted, but its kubelet still runs",
-        fix: "To register it again, restart Skiff on that machine. To retire the machine, which deletes its local volumes, run there: skiff uninstall",
+        fix: "To register it again, restart Skiff on that machine. To retire the machine, run there: skiff uninstall",
     },
 ];
 

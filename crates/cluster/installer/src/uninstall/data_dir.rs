@@ -3,9 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
+use data_dir::layout::RESTORE_MARKER;
 use data_dir::ownership::{self, Claim, MAIN_DIRECTORIES};
 use host::mount::{LinuxMounts, Mounts, unmount_under};
 use offload::PathExt;
+use small_code::StableSort;
+
+use super::kept::{self, Kept};
 
 /// Mounts below these belong to pods and their runtime. Any other mount is the user's.
 const OWN_MOUNT_PARENTS: [&str; 6] = [
@@ -45,8 +49,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Removes Skiff's files, and then the directories that are empty.
-    pub fn remove(&self) -> Result<()> {
+    /// Removes Skiff's files except the kept ones, and then the directories that are empty.
+    pub fn remove(&self, kept: &Kept) -> Result<()> {
         let directory = &self.resolved;
         if let Some((program, file)) = ownership::other_program(directory) {
             println!("kept all of {}: it holds the data of {program} ({file})", directory.display());
@@ -54,7 +58,14 @@ impl DataDir {
         }
 
         if ownership::is_skiffs(directory) {
-            self.remove_own_files()?;
+            let kept = kept.paths(&self.resolved);
+            self.remove_own_files(&kept)?;
+            // The paths of volumes lead through the directory, and its record says that they are Skiff's.
+            if kept.iter().any(|path| path.starts_with(directory)) {
+                return Ok(());
+            }
+
+            remove_tree(&directory.join(ownership::RECORD))?;
             if self.configured.is_link() {
                 remove_tree(&self.configured)?;
             } else {
@@ -68,7 +79,7 @@ impl DataDir {
         Ok(())
     }
 
-    fn remove_own_files(&self) -> Result<()> {
+    fn remove_own_files(&self, kept: &[PathBuf]) -> Result<()> {
         let directory = &self.resolved;
         // The record goes last, so that an interrupted removal can be repeated.
         if let Some(claim) = Claim::prepare(directory)? {
@@ -76,12 +87,12 @@ impl DataDir {
         }
 
         for name in MAIN_DIRECTORIES {
-            detach_mounts(&directory.join(name))?;
+            detach_mounts(&directory.join(name), kept)?;
         }
-        for file in ownership::own_files(directory)? {
-            let path = directory.join(file);
-            detach_mounts(&path)?;
-            remove_tree(&path)?;
+        let mut files = ownership::own_files(directory)?;
+        files.stable_sort_by_key(|file| file == Path::new(RESTORE_MARKER));
+        for file in files {
+            remove_except(&directory.join(file), kept)?;
         }
 
         // In /var/lib/kubelet, these point into the agent's directory.
@@ -93,15 +104,37 @@ impl DataDir {
         }
         for path in MAIN_DIRECTORIES.map(|name| directory.join(name)) {
             // Through a symlink that stayed, the next installation would find half a cluster.
-            if path.is_link() { remove_tree(&path)? } else { remove_if_empty(&path)? }
+            if !path.is_link() {
+                remove_if_empty(&path)?;
+            } else if !kept.contains(&path) {
+                remove_tree(&path)?;
+            }
         }
-
-        remove_tree(&directory.join(ownership::RECORD))
+        Ok(())
     }
 }
 
-fn detach_mounts(directory: &Path) -> Result<()> {
-    for mount in mounts_under(directory)?.iter().rev() {
+/// Whether a path is a kept one, is below one, or leads to one.
+fn touches(path: &Path, kept: &[PathBuf]) -> bool {
+    kept.iter().any(|kept| path.starts_with(kept) || kept.starts_with(path))
+}
+
+fn remove_except(path: &Path, kept: &[PathBuf]) -> Result<()> {
+    if !touches(path, kept) {
+        detach_mounts(path, kept)?;
+        return remove_tree(path);
+    }
+
+    if !path.is_link() && !kept.iter().any(|kept| path.starts_with(kept)) {
+        for entry in kept::list(path)? {
+            remove_except(&entry, kept)?;
+        }
+    }
+    Ok(())
+}
+
+fn detach_mounts(directory: &Path, kept: &[PathBuf]) -> Result<()> {
+    for mount in mounts_under(directory)?.iter().rev().filter(|mount| !touches(mount, kept)) {
         unmount(mount)?;
         println!("unmounted {mount:?}; its files are kept");
         remove_if_empty(mount)?;

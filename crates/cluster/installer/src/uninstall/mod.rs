@@ -1,15 +1,17 @@
-//! `skiff uninstall`: removes Skiff's units, processes, containers, mounts, links, rules, routes, cgroups and data.
-//! Safe to repeat after an interruption.
+//! `skiff uninstall`: removes Skiff's units, processes, containers, mounts, links, rules, routes and cgroups, and the cluster.
+//! Volumes and snapshots stay, with a final snapshot. Safe to repeat after an interruption.
 //!
 //! Processes and mounts are recognised by the data directory, links and nftables tables by the prefix `skiff`, and
 //! cgroups by `kubepods` below the given root.
 
 mod data_dir;
 mod iptables;
+mod kept;
 pub mod stop;
 
 use std::path::{Path, PathBuf};
 
+use ::data_dir::lock::RoleLock;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
@@ -28,12 +30,14 @@ use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
 use small_code::StableSort;
 
+use self::kept::Kept;
 use crate::processes::{
     DATA_DIR, data_dir_of, find_other_node, is_runtime_process, is_skiff, path_flag_value, terminate_all,
 };
 use crate::secrets::token_file;
 use crate::service::{
-    BINARY, CACHE_DIR, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl, unit_name,
+    BINARY, CACHE_DIR, ParseService, ROLES, UNIT_DIRECTORY, has_unit, is_systemd_running, systemctl,
+    unit_name,
 };
 use crate::trial::Trial;
 use crate::{environment, openrc, units};
@@ -87,16 +91,22 @@ impl InstallationFlags {
 pub struct UninstallFlags {
     #[command(flatten)]
     installation: InstallationFlags,
-    /// Keep the data directory, including images and the store
+    /// Keep the whole data directory, including images and the store; by default only volumes and snapshots stay
     #[arg(long)]
     pub keep_data: bool,
+    /// Also erase the volumes and snapshots in the data directory, and take no final snapshot
+    #[arg(long, conflicts_with_all = ["keep_data", "root"])]
+    pub delete_data: bool,
+    /// Do not take a final snapshot of a server; its volumes and earlier snapshots stay
+    #[arg(long, conflicts_with_all = ["keep_data", "root"])]
+    pub no_snapshot: bool,
     /// Only remove the files that `skiff install --root` wrote below this directory
     #[arg(long)]
     pub root: Option<PathBuf>,
 }
 
 /// Removes everything, in an order in which nothing is recreated.
-pub async fn run(flags: UninstallFlags) -> Result<()> {
+pub async fn run(flags: UninstallFlags, parse: ParseService) -> Result<()> {
     if let Some(root) = &flags.root {
         return remove_installed_files(root);
     }
@@ -104,9 +114,15 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     let installation = flags.installation.locate()?;
     let data_dir = installation.data_dir.clone();
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
-    stop_processes(&data_dir, &["disable", "--now"])
-        .await
-        .context("cannot uninstall; nothing was deleted")?;
+    let (kept, _locks) =
+        stop_and_save(&flags, &data_dir, parse).await.context("cannot uninstall; nothing was deleted")?;
+    let (kept, report) = if flags.delete_data {
+        (Kept::default(), kept.outside_data_dir().describe())
+    } else {
+        let report = kept.describe();
+        (kept, report)
+    };
+
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     remove_containers(&data_dir).await?;
 
@@ -120,7 +136,8 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
     if !flags.keep_data {
         ::data_dir::disks::forget(&data_dir)
             .context("cannot remove the records of the data directory's disks")?;
-        on_disk.remove()?;
+        kept.begin_removal()?;
+        on_disk.remove(&kept)?;
     }
 
     remove_installed_files(Path::new("/"))?;
@@ -129,11 +146,50 @@ pub async fn run(flags: UninstallFlags) -> Result<()> {
         systemctl(&["daemon-reload"]).await?;
     }
     println!("Skiff was uninstalled{}", if flags.keep_data { "; its data directory was kept" } else { "" });
+    for line in report {
+        println!("{line}");
+    }
     Ok(())
 }
 
+/// Stops the server and the agent, and then takes the final snapshot, which so has every acknowledged write.
+async fn stop_and_save(
+    flags: &UninstallFlags,
+    data_dir: &Path,
+    parse: ParseService,
+) -> Result<(Kept, Vec<RoleLock>)> {
+    const WAYS_OUT: &str =
+        "cannot take a final snapshot (--keep-data keeps the store as it is, and --no-snapshot removes it)";
+    let takes_snapshot = !(flags.keep_data || flags.delete_data || flags.no_snapshot)
+        && kept::needs_snapshot(data_dir).context(WAYS_OUT)?;
+
+    // The settings of a server without a service end with its process.
+    let mut server = None;
+    if takes_snapshot {
+        server = Some(kept::read_server(data_dir, parse).context(WAYS_OUT)?);
+    } else if !flags.keep_data && data_dir.join("server").is_present() {
+        match kept::read_server(data_dir, parse) {
+            Ok(settings) => server = Some(settings),
+            Err(error) => tracing::warn!("cannot tell where the server keeps its snapshots: {error:#}"),
+        }
+    }
+
+    let locks = stop_processes(data_dir, &["disable", "--now"]).await?;
+    if flags.keep_data {
+        return Ok((Kept::default(), locks));
+    }
+
+    let mut kept = Kept::find(data_dir, server.as_ref())?;
+    if takes_snapshot && let Some(server) = &server {
+        let saved = kept.save_final_snapshot(server).await;
+        saved.context(WAYS_OUT).context("Skiff is stopped and disabled")?;
+    }
+    Ok((kept, locks))
+}
+
 /// Stops the server, the agent and its DNS daemon. `verb` tells systemd what to do with their units.
-async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
+/// While the returned locks are held, another supervisor cannot start them again.
+async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<Vec<RoleLock>> {
     if is_systemd_running() {
         for role in ROLES.iter().filter(|role| has_unit(role)) {
             units::stop_companions(role).await?;
@@ -153,12 +209,13 @@ async fn stop_processes(data_dir: &Path, verb: &[&str]) -> Result<()> {
     terminate_all(|process| dns::daemon::is_daemon(process, data_dir)).await?;
 
     // What still holds a lock could not be identified, such as a server in another PID namespace.
+    let mut locks = Vec::new();
     if ::data_dir::ownership::refuse_foreign(data_dir).is_ok() {
         for role in ROLES {
-            ::data_dir::lock::RoleLock::acquire(data_dir, role)?;
+            locks.push(RoleLock::acquire(data_dir, role)?);
         }
     }
-    Ok(())
+    Ok(locks)
 }
 
 /// Removes what a reboot would, once the pods have stopped: shims, mounts, cgroups, links, rules and routes.

@@ -28,7 +28,8 @@ fn skiff(cluster: &Cluster, command: &str) -> Result<String, String> {
 }
 
 fn uninstall(cluster: &Cluster) {
-    skiff(cluster, &format!("uninstall --cgroup-root /skiff-{}", cluster.name())).expect("uninstalled");
+    skiff(cluster, &format!("uninstall --delete-data --cgroup-root /skiff-{}", cluster.name()))
+        .expect("uninstalled");
 }
 
 #[test]

@@ -149,7 +149,7 @@ fn the_packages_install_and_run_the_example_outside_the_checkout() {
     let upgrade = cluster.try_inside(&format!("{} upgrade", binary().display())).expect_err("dpkg's job");
     assert!(upgrade.contains("runs a package"), "{upgrade}");
     let removal = cluster.try_inside("dpkg --no-triggers --remove skiff").expect_err("the service needs it");
-    assert!(removal.contains("skiff uninstall --keep-data"), "{removal}");
+    assert!(removal.contains("Run 'skiff uninstall' first"), "{removal}");
     cluster.inside(&format!("{skiff} uninstall --cgroup-root /skiff-{}", cluster.name()));
     cluster.inside("test -x /usr/bin/skiff && dpkg --no-triggers --remove skiff && ! test -e /usr/bin/skiff");
 }

@@ -239,7 +239,7 @@ fn uninstall_leaves_nothing(name: &str, runtime: Runtime) {
     assert!(cluster.data().join("server/db").exists(), "the data is kept");
     assert_eq!(cluster.inside(&cluster.find_cgroups("/kubepods*")), "");
 
-    cluster.inside(&uninstall);
+    cluster.inside(&format!("{uninstall} --delete-data"));
     assert_eq!(machine(&cluster), before);
     assert!(!cluster.data().exists());
 }
@@ -261,7 +261,13 @@ fn uninstall_keeps_files_that_are_not_skiffs() {
         );
         shell(&format!("{uninstall} --keep-data"));
         assert_eq!(shell(&format!("find {mounts} -type f")), format!("{data}/storage/volume/table"));
-        assert!(shell(&uninstall).contains("its files are kept"));
+        shell(&uninstall);
+        assert_eq!(
+            shell(&format!("cat {data}/storage/volume/table")),
+            "rows",
+            "a volume's disk stays mounted"
+        );
+        assert!(shell(&format!("{uninstall} --delete-data")).contains("its files are kept"));
         assert_eq!(shell("cat user/table; ls disk"), "rows\nphoto", "{data}");
     }
 }

@@ -30,5 +30,6 @@ start() {
 case $1 in
   start) start ;;
   stop) stop ;;
+  disable) [ "$2" != --now ] || stop ;;
   restart) stop && start ;;
 esac

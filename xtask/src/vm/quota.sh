@@ -89,10 +89,13 @@ YAML
   mount_quota_disk prjquota
   until_true 240 'the container runs again' has_size 16384
 
-  step 'deleting the PVC releases its project'
+  step 'a deleted volume keeps its project until it is purged'
   if has_no_limits; then return 1; fi
   volume=$($kubectl get pvc small -o jsonpath='{.spec.volumeName}')
   $kubectl delete pod/writer pvc/small --timeout=240s
   $kubectl wait --for=delete "pv/$volume" --timeout=240s
-  has_no_limits
+  if has_no_limits; then return 1; fi
+  id=$(basename "$(dirname "$(find $quota_disk -path '*/.deleted/*/record.json')")")
+  $kubectl annotate nodes --all "purge.local-path.skiff.dev/$id=wanted"
+  until_true 240 'its project is released' has_no_limits
 }

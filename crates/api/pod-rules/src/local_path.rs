@@ -3,15 +3,16 @@
 //!
 //! A kubelet publishes its base directory. The provisioner creates PVs with paths below it, and the kubelet creates
 //! each directory at its first mount. To delete one, the provisioner annotates the request and the kubelet confirms the
-//! removal; then the PV is deleted, and the annotation after it.
+//! removal; then the PV is deleted, and the annotation after it. The node keeps the files for a while: see [`crate::deleted_volumes`].
 //!
 //! Everyone who may cordon a Node may also annotate it. So a request only tells the kubelet which PV to read, and the PV
 //! decides: see [`awaits_removal_from`].
 
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-use crate::volumes::{PROVISIONED_BY, annotation};
+use crate::volumes::{PROVISIONED_BY, annotation, ephemeral_name};
 
 /// The provisioner's name, the same as in k3s.
 pub const PROVISIONER: &str = "rancher.io/local-path";
@@ -86,6 +87,25 @@ pub fn reclaiming_node(volume: &PersistentVolume) -> Option<&str> {
 /// Whether the PV itself says that its directory on this node is to be removed.
 pub fn awaits_removal_from(volume: &PersistentVolume, node: &str) -> bool {
     has_delete_policy(volume) && reclaiming_node(volume) == Some(node)
+}
+
+/// The path of a `local` or `hostPath` PV.
+pub fn path(volume: &PersistentVolume) -> Option<&str> {
+    let spec = volume.spec.as_ref()?;
+    let local = spec.local.as_ref().map(|source| source.path.as_str());
+    local.or(spec.host_path.as_ref().map(|source| source.path.as_str()))
+}
+
+/// Whether a PVC is that of a pod's generic ephemeral volume.
+pub fn is_ephemeral(claim: &ObjectMeta) -> bool {
+    claim.owner_references.iter().flatten().any(|owner| {
+        let is_named_after_it =
+            claim.name.as_ref().is_some_and(|name| name.starts_with(&ephemeral_name(&owner.name, "")));
+        owner.api_version == "v1"
+            && owner.kind == "Pod"
+            && owner.controller == Some(true)
+            && is_named_after_it
+    })
 }
 
 /// A node's base directory.

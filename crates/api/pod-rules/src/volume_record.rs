@@ -19,6 +19,9 @@ const VERSION: u32 = 1;
 #[serde(rename_all = "camelCase")]
 pub struct Record {
     version: u32,
+    /// Whose the volume is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<Owner>,
     /// What is being done.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub operation: Option<Operation>,
@@ -46,6 +49,7 @@ impl Default for Record {
     fn default() -> Self {
         Self {
             version: VERSION,
+            owner: None,
             operation: None,
             leftovers: Vec::new(),
             backups: Vec::new(),
@@ -57,11 +61,32 @@ impl Default for Record {
     }
 }
 
+/// What a node must know of a volume's PVC once that is gone.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Owner {
+    /// The PVC's UID. A retained volume may get another PVC.
+    pub claim_uid: String,
+    /// The UID of its namespace. A later one of that name may be another team's.
+    pub namespace_uid: String,
+    /// Whether it is a generic ephemeral volume, whose files are not kept.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_ephemeral: bool,
+}
+
+impl Owner {
+    /// What is recorded about the PVC that the PV has, or had last.
+    pub fn of(volume: &PersistentVolume) -> Option<Owner> {
+        let claim_uid = volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_ref()?;
+        Record::of(volume).ok()?.owner.filter(|owner| owner.claim_uid == *claim_uid)
+    }
+}
+
 /// A backup, restore or move in progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Operation {
-    /// Random. It is a part of the names of the operation's directories.
+    /// Random. It is a part of the names of the operation's directories. That of an undeletion is the deleted volume's.
     pub id: String,
     /// The ID of its request; empty for a scheduled backup.
     pub request: String,
@@ -159,6 +184,16 @@ pub enum Sibling {
 }
 
 impl Sibling {
+    /// What a directory of this name is, if it is beside a volume's.
+    pub fn of(directory: &str, volume: &str) -> Option<Sibling> {
+        let path = format!("/{directory}");
+        [Self::Incoming, Self::Replaced, Self::Instant].into_iter().find(|sibling| {
+            // Only the volume's own name has a namespace and a PVC, and a namespace may be named like a sibling.
+            path.strip_prefix(&sibling.path(&path, volume, ""))
+                .is_some_and(|operation| !operation.contains('_'))
+        })
+    }
+
     /// Its path, for the volume at `path` and the operation with this ID.
     pub fn path(self, path: &str, volume: &str, operation: &str) -> String {
         let kind = match self {

@@ -34,7 +34,7 @@ pub struct Request {
     /// When the user asked, by the user's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Timestamp>,
-    /// For a restore or a move, the node that gets the volume.
+    /// For a restore or a move, the node that gets the volume. For an undeletion, the node that keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     /// For a restore, the backup's ID or its start; by default the latest.
@@ -43,7 +43,10 @@ pub struct Request {
     /// For a restore, another PVC of the namespace whose backup it is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// For a restore, the UID of a deleted namespace of the same name whose backup it is.
+    /// For an undeletion, the deleted volume's ID; by default the latest of the PV that the PVC names.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<String>,
+    /// For a restore or an undeletion, the UID of a deleted namespace of the same name whose files it may get.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace_uid: Option<String>,
     /// Go on although a pod would be lost, or could not start afterwards.
@@ -66,6 +69,21 @@ pub enum RequestError {
 }
 
 impl Request {
+    /// One without options.
+    pub fn new(id: String, action: Action, time: Timestamp) -> Request {
+        Request {
+            id,
+            action,
+            time: Some(time),
+            to: None,
+            backup: None,
+            from: None,
+            deleted: None,
+            namespace_uid: None,
+            force: false,
+        }
+    }
+
     /// Decodes and validates the annotation's value. Its names become parts of paths.
     pub fn decode(text: &str) -> Result<Request, RequestError> {
         if text.len() > MAX_REQUEST_BYTES {
@@ -77,16 +95,19 @@ impl Request {
         if !is_name(&request.id) {
             return Err(RequestError::Field("id"));
         }
-        if request.action == Action::Move && request.to.is_none() {
+        let is_undelete = request.action == Action::Undelete;
+        let needs_node = is_undelete || request.action == Action::Move;
+        if needs_node && request.to.is_none() {
             return Err(RequestError::Field("to"));
         }
 
         let is_restore = request.action == Action::Restore;
         for (field, value, is_allowed) in [
-            ("to", &request.to, is_restore || request.action == Action::Move),
+            ("to", &request.to, is_restore || needs_node),
             ("backup", &request.backup, is_restore),
             ("from", &request.from, is_restore),
-            ("namespaceUid", &request.namespace_uid, is_restore),
+            ("deleted", &request.deleted, is_undelete),
+            ("namespaceUid", &request.namespace_uid, is_restore || is_undelete),
         ] {
             if value.as_deref().is_some_and(|value| !is_allowed || !is_name(value)) {
                 return Err(RequestError::Field(field));
@@ -107,6 +128,8 @@ pub enum Action {
     Move,
     /// Remove the copies that restores have kept.
     Discard,
+    /// Bring back its files after it was deleted.
+    Undelete,
     /// Stop what is being done.
     Cancel,
 }
@@ -119,6 +142,7 @@ impl Action {
             Self::Restore => "restore",
             Self::Move => "move",
             Self::Discard => "discard",
+            Self::Undelete => "undelete",
             Self::Cancel => "cancel",
         }
     }

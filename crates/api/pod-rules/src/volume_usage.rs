@@ -205,10 +205,7 @@ pub fn classify(directory: &str) -> Option<(&str, Part)> {
         return Some((volume, Part::Own));
     }
 
-    let path = format!("/{directory}");
-    let is_copy = [Sibling::Incoming, Sibling::Replaced]
-        .iter()
-        .any(|sibling| path.starts_with(&sibling.path(&path, volume, "")));
+    let is_copy = matches!(Sibling::of(directory, volume), Some(Sibling::Incoming | Sibling::Replaced));
     is_copy.then_some((volume, Part::Copy))
 }
 

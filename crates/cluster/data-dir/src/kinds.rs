@@ -207,14 +207,14 @@ pub const KINDS: &[Kind] = {
             Rebuilt,
             ByOwner,
             "agent/pulled-images.json agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
-             agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/cni/bin/* agent/pods/*/containers/** \
+             agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/volume-bases/* agent/cni/bin/* agent/pods/*/containers/** \
              agent/pods/*/host-paths/** agent/pods/*/interrupted-* agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
              agent/programs/** agent/volume-work/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
         ),
         agent(
             Users,
             ByOwner,
-            "storage/pvc-*/** storage/restored-*/** agent/pods/*/volumes/** agent/pods/*/volumeDevices/** agent/pod-logs/** agent/plugins/** \
+            "storage/pvc-*/** storage/restored-*/** storage/.deleted/** storage/.owners/* agent/pods/*/volumes/** agent/pods/*/volumeDevices/** agent/pod-logs/** agent/plugins/** \
              agent/plugins_registry/** agent/images/** agent/pod-manifests/** agent/etc/** agent/cni/net.d/** \
              agent/runtime/containers/*/upper/** agent/runtime/containers/*/volume-*/**",
         ),

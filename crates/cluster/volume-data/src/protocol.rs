@@ -14,7 +14,8 @@ use http_connection::Body;
 use hyper::body::{Frame, Incoming};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
-use pod_rules::local_path::NODE;
+use pod_rules::deleted_volumes::DeletedVolume;
+use pod_rules::local_path::{self, NODE};
 use pod_rules::volume_record::{Leftover, Place};
 use pod_rules::volumes::annotation;
 use serde::{Deserialize, Serialize};
@@ -68,6 +69,18 @@ pub enum Step {
     Activate,
     /// Rename or remove a directory.
     Clean(Leftover),
+    /// Report the deleted volume with this ID, or else the latest that had the PV's name. The PV need not exist.
+    FindDeleted { id: Option<String> },
+    /// Make the deleted volume with the operation's ID the PV's directory.
+    Undelete,
+}
+
+/// A deleted volume, as its node describes it.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Found {
+    pub volume: DeletedVolume,
+    /// The directory in which it is kept.
+    pub base: String,
 }
 
 /// The snapshot with which restic compares the files.
@@ -92,14 +105,12 @@ pub struct Reply {
     pub paused: Option<Duration>,
     /// Whether a directory was set aside.
     pub has_kept: bool,
+    pub found: Option<Found>,
 }
 
 /// Where a local-path PV says that its files are.
 pub fn place_of(volume: &PersistentVolume) -> Result<Place> {
-    let spec = volume.spec.as_ref();
-    let local = spec.and_then(|spec| spec.local.as_ref()).map(|source| &source.path);
-    let host_path = spec.and_then(|spec| spec.host_path.as_ref()).map(|source| &source.path);
-    let path = local.or(host_path).context("the PersistentVolume is not a directory of a node")?;
+    let path = local_path::path(volume).context("the PersistentVolume is not a directory of a node")?;
 
     let node = annotation(&volume.metadata, NODE)
         .with_context(|| format!("the PersistentVolume lacks the annotation {NODE} with its node's name"))?;

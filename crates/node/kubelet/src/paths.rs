@@ -63,6 +63,11 @@ impl Paths {
         self.agent_dir().join("node-path-volumes")
     }
 
+    /// Has a numbered symlink to each other base directory with deleted volumes, or with volumes of a `pathPattern`.
+    pub fn base_links(&self) -> PathBuf {
+        self.agent_dir().join("volume-bases")
+    }
+
     /// Whether a directory is that of a local-path volume in a `nodePath`.
     pub fn is_node_path_volume(&self, path: &std::path::Path) -> bool {
         let link = path.file_name().map(|name| self.node_path_links().join(name));

@@ -3,7 +3,7 @@
 //! That code is above the kubelet. It gets the connections that the server upgrades at [`SESSION_PATH`], and [`NodeVolumes`].
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use api_client::Context;
 use futures::future::BoxFuture;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use offload::PathExt;
+use pod_rules::deleted_volumes::DeletedVolume;
 use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
 use tokio::sync::OwnedMutexGuard;
@@ -20,7 +21,7 @@ use transport::stream::Stream;
 use crate::hung_paths::PathProber;
 use crate::keyed_lock::KeyedLock;
 pub use crate::local_path::Pause;
-use crate::local_path::{self, PodPauser, quota};
+use crate::local_path::{self, DeletedVolumes, PodPauser, quota};
 use crate::paths::Paths;
 
 /// The kubelet's endpoint, which takes a POST.
@@ -44,6 +45,7 @@ pub struct NodeVolumes {
     pub(crate) paths: Paths,
     pub(crate) pauser: PodPauser,
     pub(crate) prober: Arc<PathProber>,
+    pub(crate) deleted: Arc<DeletedVolumes>,
     pub(crate) locks: Arc<KeyedLock<String>>,
 }
 
@@ -60,6 +62,49 @@ impl NodeVolumes {
             Some(missing) => Err(missing.into()),
             None => Ok(()),
         }
+    }
+
+    /// Fails if the PV's path leads to other files than its own, as that of a `pathPattern` can.
+    pub fn check_directory(&self, volume: &PersistentVolume, path: &Path) -> Result<()> {
+        Ok(local_path::check_directory(volume, path)?)
+    }
+
+    /// Whether what is at a path that the PV has had is its own.
+    pub fn owns_directory(&self, volume: &PersistentVolume, path: &Path) -> Result<bool> {
+        Ok(local_path::owns_directory(volume, path)?)
+    }
+
+    /// Durably makes a directory the PV's, which is missing.
+    pub fn put_in_place(&self, volume: &PersistentVolume, directory: &Path, path: &Path) -> Result<()> {
+        local_path::put_in_place(&self.paths, volume, directory, path)
+            .and_then(|()| self.forget(directory))
+            .with_context(|| format!("cannot rename {} to {}", directory.display(), path.display()))
+    }
+
+    /// Takes a copy of the volume away, and keeps it as a deleted volume is kept.
+    pub fn put_away(&self, volume: &PersistentVolume, copy: &Path) -> Result<()> {
+        self.deleted
+            .put_away(volume, copy, true)
+            .and_then(|()| self.forget(copy))
+            .with_context(|| format!("cannot remove {}", copy.display()))
+    }
+
+    /// The deleted volume with this ID, or else the latest that was this PV; and its base directory.
+    pub fn find_deleted(&self, volume: &str, id: Option<&str>) -> Option<(DeletedVolume, PathBuf)> {
+        self.deleted.find(volume, id)
+    }
+
+    /// Durably makes a deleted volume's files the PV's directory, which is missing.
+    pub fn undelete(&self, id: &str, volume: &PersistentVolume, path: &Path) -> Result<()> {
+        self.deleted
+            .give_back(id, volume, path)
+            .and_then(|()| self.paths.known_mounts().remember(path))
+            .with_context(|| format!("cannot bring the deleted volume {id} back to {}", path.display()))
+    }
+
+    /// What deleted volumes would give up on the disk of a directory.
+    pub fn purgeable_bytes(&self, directory: &Path) -> Result<u64> {
+        Ok(self.deleted.bytes_beside(directory)?)
     }
 
     /// The UIDs of the pods for which this PV, or this directory, is set up.
@@ -91,8 +136,7 @@ impl NodeVolumes {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
             local_path::record_directory(&self.paths, to)?;
-            offload::fs::rename(from, to)?;
-            sync_parent(to)?;
+            local_path::rename_durably(from, to)?;
             self.forget(from)
         };
         rename().with_context(|| format!("cannot rename {} to {}", from.display(), to.display()))
@@ -119,8 +163,7 @@ impl NodeVolumes {
     pub fn remove(&self, directory: &Path) -> Result<()> {
         let remove = || {
             if directory.lstat().is_ok() {
-                quota::release(directory)?;
-                host::remove::remove_tree(directory)?;
+                quota::erase(directory)?;
                 sync_parent(directory)?;
             }
             self.forget(directory)

@@ -9,14 +9,15 @@ use small_code::CollectBTree;
 pub const HIDDEN: &str = "(hidden)";
 /// Changes with every `kubectl apply`, and repeats the whole object.
 const LAST_APPLIED: &str = r#"metadata.annotations["kubectl.kubernetes.io/last-applied-configuration"]"#;
-/// The annotations are the status of a local-path volume, on its PVC and its Node.
-const IGNORED: [&str; 6] = [
+/// The annotations are the status of a local-path volume, on its PVC, its Node and its Namespace.
+const IGNORED: [&str; 7] = [
     "status",
     "metadata.managedFields",
     "metadata.generation",
     "metadata.resourceVersion",
     r#"metadata.annotations["volume.skiff.dev/status"]"#,
     r#"metadata.annotations["local-path.skiff.dev/usage"]"#,
+    r#"metadata.annotations["local-path.skiff.dev/deleted"]"#,
 ];
 
 /// What changes below a longer path is one change. Each field repeats the path above it, and a key may be of any length.

@@ -2,6 +2,9 @@
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
+use pod_rules::local_path;
+use pod_rules::volume_record::{RECORD, Record};
+use pod_rules::volumes::PROVISIONED_BY;
 use serde_json::Value;
 
 use crate::diff;
@@ -57,11 +60,12 @@ impl Hazard {
                 "This changes the binding of a PVC and its volume, whose data can then be deleted or go to another PVC."
             }
             Hazard::ReclaimedVolume => {
-                "This volume has no PVC, so that reclaim policy deletes its data at once."
+                "This volume has no PVC, so that reclaim policy deletes it at once. Only a local-path volume's files are \
+                 then kept, for up to seven days."
             }
             Hazard::ScaledAwayVolumes => {
                 "This StatefulSet deletes the PVCs of the replicas that it loses, and their data is lost unless the \
-                 volumes are retained."
+                 volumes are retained. Local-path volumes are kept for up to seven days."
             }
             Hazard::ControllersWork => {
                 "A controller maintains this, and would undo it or repeat work. Change its owner, or what the \
@@ -176,6 +180,13 @@ fn type_of(object: &Value) -> (&str, &str) {
 /// Whether a PersistentVolume keeps its data when its PVC is deleted.
 pub fn is_retained(volume: &Value) -> bool {
     !matches!(volume.str_at("/spec/persistentVolumeReclaimPolicy"), "Delete" | "Recycle")
+}
+
+/// Whether a PersistentVolume's node keeps its files for a while after its deletion.
+pub fn is_kept_after_deletion(volume: &Value) -> bool {
+    let record = meta::annotation(volume, RECORD).and_then(|text| Record::decode(text).ok());
+    let is_ephemeral = record.and_then(|record| record.owner).is_some_and(|owner| owner.is_ephemeral);
+    meta::annotation(volume, PROVISIONED_BY) == Some(local_path::PROVISIONER) && !is_ephemeral
 }
 
 /// Whether Helm keeps a revision of a release in this Secret or ConfigMap.

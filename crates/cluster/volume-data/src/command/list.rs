@@ -9,9 +9,11 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ListParams;
 use pod_rules::volume_status::{Protection, Status, status};
 
+use super::deleted::Listing;
 use crate::protocol::describe_bytes;
 
 /// The namespaces to list.
+#[derive(Clone, Copy)]
 pub enum Scope<'a> {
     All,
     Only(&'a str),
@@ -19,7 +21,7 @@ pub enum Scope<'a> {
     AllOrElse(&'a str),
 }
 
-fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
+pub fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
     let heading = [heading.map(str::to_owned)];
     let lines = || heading.iter().chain(rows);
     let widths: [usize; N] =
@@ -61,7 +63,7 @@ fn describe_state(status: &Status) -> String {
     notes.join("; ")
 }
 
-pub async fn volumes(context: &Context, scope: Scope<'_>) -> Result<()> {
+pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -> Result<()> {
     let list = |api: Api<PersistentVolumeClaim>| async move { api.list(&ListParams::default()).await };
     let in_namespace = |namespace| list(Api::namespaced(context.client.clone(), namespace));
     let claims = match scope {
@@ -92,10 +94,20 @@ pub async fn volumes(context: &Context, scope: Scope<'_>) -> Result<()> {
         ]);
     }
 
-    if rows.is_empty() {
-        eprintln!("No local-path volumes found.");
-    } else {
+    if !rows.is_empty() {
         print_table(["NAMESPACE", "PVC", "NODE", "USED", "CLAIMED", "LAST BACKUP", "NOTES"], &rows);
+    }
+
+    let only = if let Scope::Only(namespace) = scope { Some(namespace) } else { None };
+    let has_deleted = match Listing::read(context, own_namespace).await? {
+        Some(listing) => listing.print(context, only, !rows.is_empty()),
+        None => {
+            eprintln!("Note: deleted volumes are listed only with permission to get the Namespace.");
+            false
+        }
+    };
+    if rows.is_empty() && !has_deleted {
+        eprintln!("No local-path volumes found.");
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
-//! `skiff volume`. It needs rights only in the PVC's namespace, and the server does the work.
+//! `skiff volume`. But for a purge, it needs rights only in the PVC's namespace, and the server does the work.
 
+mod deleted;
 mod list;
 mod request;
 
@@ -17,7 +18,7 @@ const REQUEST_ID_LENGTH: usize = 12;
 /// The subcommands of `skiff volume`.
 #[derive(Subcommand)]
 pub enum VolumeCommand {
-    /// Show each volume's node, used and claimed size, and last backup; or the backups of one PVC
+    /// Show each volume's node, used and claimed size, and last backup, and the deleted volumes that are kept; or the backups of one PVC
     List {
         /// List the backups and kept copies of this PVC
         #[arg(value_parser = parse_name)]
@@ -36,6 +37,34 @@ pub enum VolumeCommand {
     Discard(Claim),
     /// Stop a volume's backup, restore or move
     Cancel(Claim),
+    /// Bring back a deleted PVC with its files, which its node keeps for seven days
+    Undelete(UndeleteFlags),
+    /// Erase the kept files of a deleted PVC now; only for administrators
+    Purge(DeletedClaim),
+}
+
+/// The deleted volume of a subcommand.
+#[derive(Args)]
+pub struct DeletedClaim {
+    /// Name of the deleted PVC
+    #[arg(value_parser = parse_name)]
+    pvc: String,
+    /// ID of the deleted volume, as `skiff volume list` shows it; needed for a copy, or if the name had several
+    #[arg(long, value_parser = parse_name)]
+    id: Option<String>,
+}
+
+/// Flags of `skiff volume undelete`.
+#[derive(Args)]
+pub struct UndeleteFlags {
+    #[command(flatten)]
+    claim: DeletedClaim,
+    /// Give the PVC this name instead of its old one
+    #[arg(long = "as", value_parser = parse_name, value_name = "NEW_PVC")]
+    new_claim: Option<String>,
+    /// Take the files from a deleted namespace of the same name; only for administrators
+    #[arg(long, value_parser = parse_name, value_name = "UID")]
+    namespace_uid: Option<String>,
 }
 
 /// The PVC of a subcommand.
@@ -115,27 +144,30 @@ pub async fn run(
     is_namespace_given: bool,
 ) -> Result<()> {
     let requester = Requester::new(&context, namespace);
-    let request = |action| Request {
-        id: context.entropy.suffix(REQUEST_ID_LENGTH),
-        action,
-        time: Some(context.clock.now()),
-        to: None,
-        backup: None,
-        from: None,
-        namespace_uid: None,
-        force: false,
-    };
+    let request =
+        |action| Request::new(context.entropy.suffix(REQUEST_ID_LENGTH), action, context.clock.now());
 
     match command {
         VolumeCommand::List { pvc: Some(name), .. } => list::backups(&context, &requester.read(&name).await?),
-        VolumeCommand::List { all_namespaces: true, .. } => list::volumes(&context, list::Scope::All).await,
-        VolumeCommand::List { .. } if is_namespace_given => {
-            list::volumes(&context, list::Scope::Only(namespace)).await
+        VolumeCommand::List { all_namespaces: true, .. } => {
+            list::volumes(&context, list::Scope::All, namespace).await
         }
-        VolumeCommand::List { .. } => list::volumes(&context, list::Scope::AllOrElse(namespace)).await,
+        VolumeCommand::List { .. } if is_namespace_given => {
+            list::volumes(&context, list::Scope::Only(namespace), namespace).await
+        }
+        VolumeCommand::List { .. } => {
+            list::volumes(&context, list::Scope::AllOrElse(namespace), namespace).await
+        }
         VolumeCommand::Backup(claim) => requester.submit(&claim.pvc, request(Action::Backup)).await,
         VolumeCommand::Discard(claim) => requester.submit(&claim.pvc, request(Action::Discard)).await,
         VolumeCommand::Cancel(claim) => requester.cancel(&claim.pvc, request(Action::Cancel)).await,
+        VolumeCommand::Undelete(UndeleteFlags { claim, new_claim, namespace_uid }) => {
+            let request = Request { deleted: claim.id, namespace_uid, ..request(Action::Undelete) };
+            deleted::undelete(&context, namespace, &claim.pvc, new_claim.as_deref(), request).await
+        }
+        VolumeCommand::Purge(claim) => {
+            deleted::purge(&context, namespace, &claim.pvc, claim.id.as_deref()).await
+        }
         VolumeCommand::Move(MoveFlags { claim, to, force }) => {
             requester
                 .submit(&claim.pvc, Request { to: Some(to), force: force.force, ..request(Action::Move) })

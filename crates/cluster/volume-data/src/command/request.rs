@@ -14,7 +14,7 @@ use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 use tokio::time::Instant;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A request that no controller has noticed by then is withdrawn, or it would be carried out unexpectedly after an upgrade.
 const PICK_UP_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long the API server may be away, as during a restart.
@@ -124,13 +124,18 @@ impl<'a> Requester<'a> {
                 .filter(|node| !node.is_empty());
         }
         let claim = self.plan_claim(name, original.as_ref(), &new, &request)?;
+        self.create(name, &claim, &request).await
+    }
+
+    /// Creates a PVC that has this request, and deletes it again if that fails.
+    pub async fn create(&self, name: &str, claim: &PersistentVolumeClaim, request: &Request) -> Result<()> {
         let created = self
             .claims
-            .create(&PostParams::default(), &claim)
+            .create(&PostParams::default(), claim)
             .await
             .with_context(|| format!("cannot create PVC {name}"))?;
 
-        let outcome = self.follow(name, &request).await?;
+        let outcome = self.follow(name, request).await?;
         if !outcome.succeeded {
             let preconditions = Preconditions { uid: created.metadata.uid, resource_version: None };
             let deleted =

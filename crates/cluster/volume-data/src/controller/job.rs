@@ -166,6 +166,7 @@ impl Job {
                 (Task::Request(request), Action::Restore | Action::Move) => {
                     self.relocate(&objects, request).boxed().await
                 }
+                (Task::Request(request), Action::Undelete) => self.undelete(&objects, request).boxed().await,
                 (_, Action::Discard) => self.discard(request).boxed().await,
                 _ => self.unless_stopped(self.back_up(&objects, request).boxed()).await,
             }

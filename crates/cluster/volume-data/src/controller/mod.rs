@@ -1,10 +1,11 @@
 //! The volume controller: runs the requested and the scheduled jobs of local-path volumes, and reports on their PVCs.
 //!
-//! Reads PVs, PVCs and Nodes, and is triggered by all of them. Writes PVs and the PVCs' annotations, and deletes the pods of a
-//! volume that it replaces. A volume has one job at a time, which outlasts the reconcile that starts it.
+//! Reads PVs, PVCs and Nodes, and is triggered by all of them. Writes PVs and annotations of PVCs and Namespaces, and deletes the
+//! pods of a volume that it replaces. A volume has one job at a time, which outlasts the reconcile that starts it.
 
 mod backup;
 mod cluster_snapshots;
+mod deleted_reports;
 mod job;
 mod leftovers;
 mod metrics;
@@ -14,6 +15,7 @@ mod record;
 mod relocate;
 mod session;
 mod slots;
+mod undelete;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +43,7 @@ use self::cluster_snapshots::ClusterSnapshots;
 use self::job::{Environment, Job};
 use self::plan::Task;
 use self::slots::{Slots, Stop};
+use self::undelete::Creation;
 use crate::repository;
 use crate::restic::{ResticSources, Side};
 
@@ -125,13 +128,15 @@ pub async fn run(context: Context, config: Config) {
                 }
             }
         });
-        if controller.environment.config.backups.is_some() {
-            ensure_key(&context).await;
-        }
-        if let Some(snapshots) = &controller.environment.cluster_snapshots {
-            snapshots.follow_schedule().await;
-        }
-        std::future::pending::<()>().await;
+        let keep_key_and_snapshots = async {
+            if controller.environment.config.backups.is_some() {
+                ensure_key(&context).await;
+            }
+            if let Some(snapshots) = &controller.environment.cluster_snapshots {
+                snapshots.follow_schedule().await;
+            }
+        };
+        tokio::join!(keep_key_and_snapshots, deleted_reports::run(&context, nodes));
     };
     shutdown.run_until_cancelled(running).await;
 }
@@ -205,6 +210,14 @@ impl Controller {
         let claim = plan::claim_key(&volume).and_then(|key| self.claims.get(&key));
         let claim = claim.filter(|claim| plan::is_claim_of(claim, &volume));
 
+        // Not earlier, or the write would conflict with those of the binding. It brings another reconcile.
+        if let Some(claim) = claim.as_deref().filter(|claim| volumes::is_bound(claim))
+            && undelete::is_owner_outdated(&volume, claim)
+            && undelete::record_owner(&self.environment.context.client, &key.name, claim).await?
+        {
+            return Ok(Next::Done);
+        }
+
         let record = Record::of(&volume)?;
         let view = self.environment.view(&volume, &record, claim.as_deref());
         let request = view.new_request();
@@ -271,7 +284,13 @@ impl Controller {
 
         let is_for_new_volume = request.action == Action::Restore
             && name == volume_status::restored_volume_name(&key.namespace, &key.name, &request.id);
-        let refusal = if is_for_new_volume {
+        let refusal = if request.action == Action::Undelete {
+            match undelete::create_volume(&self.environment, &claim, &request).await? {
+                Creation::Done => return Ok(Next::Done),
+                Creation::MustWait => return Ok(Next::After(Duration::from_millis(500))),
+                Creation::Refused(refusal) => refusal,
+            }
+        } else if is_for_new_volume {
             match relocate::create_volume(&self.environment, &claim, &request).await? {
                 Ok(()) => return Ok(Next::Done),
                 Err(refusal) => refusal,

@@ -60,7 +60,8 @@ pub fn is_claim_of(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
 /// Whether a request that the controller finds at its start is too old to carry out. It may have come back with a snapshot of the cluster,
 /// and have been carried out before.
 pub fn is_outdated(request: &Request, now: Timestamp) -> bool {
-    request.action != Action::Backup
+    // Neither replaces any files.
+    !matches!(request.action, Action::Backup | Action::Undelete)
         && request.time.is_none_or(|time| now.duration_since(time).abs() > MAX_INHERITED_AGE)
 }
 

@@ -98,7 +98,7 @@ fn place_like(planned: &PersistentVolume, name: &str, claim: &ObjectKey) -> Resu
     Ok(Place { node, path: format!("{parent}/{}", directory_name(name, &claim.namespace, &claim.name)) })
 }
 
-fn set_place(volume: &mut PersistentVolume, place: &Place, hostname: &str) {
+pub fn set_place(volume: &mut PersistentVolume, place: &Place, hostname: &str) {
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.insert(NODE.to_owned(), place.node.clone());
     // The volume has data now, whatever its PVC says, so a missing directory must not be created.

@@ -18,12 +18,13 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use kubelet::volume_sessions::{NodeVolumes, SessionHandler};
 use offload::PathExt;
 use pod_rules::volume_record::{Fate, Leftover, Operation, Record, Sibling};
+use pod_rules::volume_status::Action;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 use transport::stream::Stream;
 
 use self::link::Link;
-use crate::protocol::{Order, Reply, Step, blocking, describe_bytes, describe_error, place_of};
+use crate::protocol::{Found, Order, Reply, Step, blocking, describe_bytes, describe_error, place_of};
 use crate::restic::{ResticSources, Side};
 
 /// How long the kubelet may take to release a volume once its pods are gone from the API.
@@ -105,6 +106,13 @@ impl Session {
     }
 
     async fn carry_out(&mut self, Order { volume, operation, step }: Order) -> Result<Reply> {
+        if let Step::FindDeleted { id } = &step {
+            let found = self.volumes.find_deleted(&volume, id.as_deref());
+            let found =
+                found.map(|(volume, base)| Found { volume, base: base.to_string_lossy().into_owned() });
+            return Ok(Reply { found, ..Reply::default() });
+        }
+
         match &self.lock {
             Some((locked, _)) => ensure!(*locked == volume, "a session is for one volume"),
             None => self.lock = Some((volume.clone(), Arc::new(self.volumes.lock(&volume).await))),
@@ -136,7 +144,9 @@ impl Session {
             }
             Step::Receive => self.receive(self.incoming(&volume, &operation).await?).await,
             Step::Activate => self.activate(volume, &operation).await,
-            Step::Clean(leftover) => self.clean(&volume, leftover).await,
+            Step::Clean(leftover) => self.clean(volume, leftover).await,
+            Step::Undelete => self.undelete(volume, operation).await,
+            Step::FindDeleted { .. } => unreachable!("it needs no PV, and was carried out above"),
         }
     }
 
@@ -164,6 +174,7 @@ impl Session {
         ensure!(place.node == self.volumes.node_name, "the volume is on node {}", place.node);
 
         self.volumes.check_disk(Path::new(&place.path)).await?;
+        self.volumes.check_directory(&volume.object, Path::new(&place.path))?;
         offload::fs::canonicalize(&place.path)
             .with_context(|| format!("cannot read the volume's directory {}", place.path))
     }
@@ -175,6 +186,7 @@ impl Session {
         let path = PathBuf::from(&target.context("the operation writes nothing on this node")?.path);
 
         self.volumes.check_disk(&path).await?;
+        self.volumes.check_directory(&volume.object, &path)?;
         Ok(path)
     }
 
@@ -189,13 +201,14 @@ impl Session {
 
             // Pods are evicted from a node whose disk is nearly full.
             let disk = host::system::disk(&incoming)?;
+            let available = disk.available.saturating_add(volumes.purgeable_bytes(&incoming)?);
             let margin = ((disk.total - disk.reserved) / 10).min(bytes);
             ensure!(
-                disk.available >= bytes + margin,
+                available >= bytes + margin,
                 "the copy needs {}, and the disk of {} has only {} free. Free some space, or pass --force to try anyway",
                 describe_bytes(bytes + margin),
                 incoming.parent().unwrap_or(&incoming).display(),
-                describe_bytes(disk.available)
+                describe_bytes(available)
             );
 
             volumes.enforce_size(&volume.object, &incoming)?;
@@ -226,20 +239,36 @@ impl Session {
         let replaced = volume.sibling(Sibling::Replaced, &path, operation);
         let volumes = self.volumes.clone();
         self.blocking(move || {
-            let has_kept = path.lstat().is_ok();
+            let has_kept = path.lstat().is_ok() && volumes.owns_directory(&volume.object, &path)?;
             if has_kept {
                 // An incoming directory is removed after a crash, so the old files must never have that name.
                 volumes.rename(&incoming, &replaced)?;
                 volumes.exchange(&replaced, &path)?;
             } else {
-                volumes.rename(&incoming, &path)?;
+                volumes.put_in_place(&volume.object, &incoming, &path)?;
             }
             Ok(Reply { has_kept, ..Reply::default() })
         })
         .await
     }
 
-    async fn clean(&self, volume: &Volume, leftover: Leftover) -> Result<Reply> {
+    async fn undelete(&self, volume: Volume, operation: String) -> Result<Reply> {
+        let place = place_of(&volume.object)?;
+        let is_ordered =
+            volume.operation(&operation)?.action == Action::Undelete && place.node == self.volumes.node_name;
+        ensure!(is_ordered, "PersistentVolume {} gets no deleted volume on this node", volume.name);
+
+        let path = PathBuf::from(place.path);
+        self.volumes.check_disk(&path).await?;
+        self.volumes.check_directory(&volume.object, &path)?;
+        ensure!(!path.is_present(), "the PVC has a directory already, which is not replaced");
+
+        let volumes = self.volumes.clone();
+        self.blocking(move || volumes.undelete(&operation, &volume.object, &path).map(|()| Reply::default()))
+            .await
+    }
+
+    async fn clean(&self, volume: Volume, leftover: Leftover) -> Result<Reply> {
         let is_ordered =
             volume.record.leftovers.contains(&leftover) && leftover.place.node == self.volumes.node_name;
         if !is_ordered || leftover.place == place_of(&volume.object)? {
@@ -248,12 +277,17 @@ impl Session {
 
         let path = PathBuf::from(&leftover.place.path);
         self.volumes.check_disk(&path).await?;
+        if !self.volumes.owns_directory(&volume.object, &path)? {
+            let replaced = volume.sibling(Sibling::Replaced, &path, &leftover.operation);
+            return Ok(Reply { has_kept: replaced.is_present(), ..Reply::default() });
+        }
+
         // On a node that returns, the volume's last pod may still be stopping.
         if matches!(leftover.fate, Fate::SetAside | Fate::RemoveIfUnchanged(_))
             && path.is_present()
             && place_of(&volume.object)?.node != leftover.place.node
         {
-            self.await_release(volume, &path).await?;
+            self.await_release(&volume, &path).await?;
         }
 
         let replaced = volume.sibling(Sibling::Replaced, &path, &leftover.operation);
@@ -268,9 +302,15 @@ impl Session {
                 Fate::SetAside | Fate::Keep => false,
             };
 
+            // Only what is incomplete, or what a user has discarded, is erased at once.
+            let is_erased =
+                leftover.fate == Fate::Remove && volume.object.metadata.deletion_timestamp.is_none();
+
             // If nodes share a file system, the new node has set the directory aside, and this one is its successor.
-            if is_removed {
+            if is_erased {
                 volumes.remove(&path)?;
+            } else if is_removed {
+                volumes.put_away(&volume.object, &path)?;
             } else if path.is_present() && !replaced.is_present() {
                 volumes.rename(&path, &replaced)?;
             }

@@ -36,7 +36,7 @@ use crate::Informers;
 use crate::api_errors::{is_already_exists, is_not_found};
 use crate::wiring::{self, Cache, Workers};
 use plan::{ClaimStep, VolumeStep};
-pub use plan::{DEFAULT_VOLUME_TYPE, plan_volume};
+pub use plan::{DEFAULT_VOLUME_TYPE, VOLUME_TYPE, is_valid_node_path, plan_volume};
 
 const WORKERS: usize = 4;
 
@@ -269,6 +269,7 @@ impl Provisioner {
                 report(EventType::Normal, "ProvisioningSucceeded", note);
             }
             ClaimStep::Refuse(why) => refuse(why),
+            ClaimStep::RefusePattern(why) => refuse(&why.to_string()),
             ClaimStep::RefuseUnenforceable(why) => refuse(&why),
             ClaimStep::ClearSelectedNode(node) => {
                 // The cache may be older than the scheduler's. The node requeues the PVC when it reaches the cache.

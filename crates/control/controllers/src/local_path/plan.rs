@@ -1,5 +1,6 @@
 //! Plans the local-path provisioner's next step for a PVC or a released PV. Pure.
 
+use api_client::ObjectKey;
 use api_client::api::Decode;
 use api_client::events::reference;
 use api_machinery::quantity::Quantity;
@@ -7,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use pod_rules::local_path::{self, ENFORCE_SIZE, NODE, PROVISIONER, Removal, TRACKED_BY, directory_name};
+use pod_rules::path_pattern::{self, PATTERN_PATH, PatternError};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 
@@ -17,13 +19,16 @@ pub(super) const FINALIZER: &str = "external-provisioner.volume.kubernetes.io/fi
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The StorageClass parameter with a base directory in place of the node's own.
 const NODE_PATH: &str = "nodePath";
+/// With this parameter, rancher/local-path-provisioner takes a pattern that does not begin with the namespace and the PVC. Here any
+/// may, since a node gives no volume a path that overlaps another's.
+const ALLOW_ANY_PATTERN: &str = "allowUnsafePathPattern";
 /// Leaves room for the volume's directory and its files within the kernel's limit on paths.
 const MAX_NODE_PATH_BYTES: usize = 1024;
 /// The most pending removals per node: annotations have a size limit.
 const MAX_PENDING_REMOVALS: usize = 100;
 
 /// The PVC annotation that chooses the type of its PV, as in rancher/local-path-provisioner.
-const VOLUME_TYPE: &str = "volumeType";
+pub const VOLUME_TYPE: &str = "volumeType";
 /// The StorageClass annotation with the type of PV for PVCs that choose none.
 pub const DEFAULT_VOLUME_TYPE: &str = "defaultVolumeType";
 
@@ -44,6 +49,8 @@ pub(super) enum ClaimStep {
     ClearSelectedNode(String),
     /// The PVC is not supported.
     Refuse(&'static str),
+    /// Its class's pattern gives it no path.
+    RefusePattern(PatternError),
     /// Its node cannot enforce its size, for this reason.
     RefuseUnenforceable(String),
     /// Update the PV's capacity.
@@ -106,9 +113,38 @@ pub(super) fn claim_step(
         }
     }
 
-    let mut volume = new_volume(claim, class, node, directory, volume_type);
+    let pattern_path = match pattern_path(claim, class) {
+        Ok(path) => path,
+        Err(error) => return ClaimStep::RefusePattern(error),
+    };
+    let path = format!("{directory}/{}", pattern_path.clone().unwrap_or_else(|| usual_name(claim)));
+
+    let mut volume = new_volume(claim, class, node, &path, volume_type);
     local_path::inherit_class_settings(class, &mut volume);
+    volume
+        .metadata
+        .annotations
+        .get_or_insert_default()
+        .extend(pattern_path.map(|path| (PATTERN_PATH.to_owned(), path)));
     ClaimStep::Provision(Box::new(volume))
+}
+
+/// The name of the directory of a PVC whose class has no pattern.
+fn usual_name(claim: &PersistentVolumeClaim) -> String {
+    let key = ObjectKey::of(claim);
+    directory_name(&local_path::volume_name(claim), &key.namespace, &key.name)
+}
+
+/// The path below the base directory that the class's pattern gives, unless that is the usual one.
+fn pattern_path(claim: &PersistentVolumeClaim, class: &StorageClass) -> Result<Option<String>, PatternError> {
+    let Some(pattern) =
+        class.parameters.as_ref().and_then(|parameters| parameters.get(path_pattern::PARAMETER))
+    else {
+        return Ok(None);
+    };
+
+    let path = path_pattern::render(pattern, &local_path::volume_name(claim), &claim.metadata)?;
+    Ok((path != usual_name(claim)).then_some(path))
 }
 
 fn node_path(class: &StorageClass) -> Option<&str> {
@@ -130,7 +166,8 @@ pub(super) fn directory_to_check<'a>(class: &'a StorageClass, node: &'a Node) ->
     }
 }
 
-/// The PV that a PVC would get on this node, for a restore or a move. The node itself refuses a size that it cannot enforce.
+/// The PV that a PVC would get on this node, for a restore or a move. The node itself refuses a size that it cannot enforce. The
+/// directory has the usual name, since the path of a pattern may be taken there.
 pub fn plan_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -143,7 +180,8 @@ pub fn plan_volume(
     let own_directory =
         local_path::directory(node).ok_or("the node has no directory for local-path volumes")?;
 
-    let mut volume = new_volume(claim, class, node, node_path(class).unwrap_or(own_directory), volume_type);
+    let path = format!("{}/{}", node_path(class).unwrap_or(own_directory), usual_name(claim));
+    let mut volume = new_volume(claim, class, node, &path, volume_type);
     local_path::inherit_class_settings(class, &mut volume);
     Ok(volume)
 }
@@ -184,13 +222,14 @@ fn unsupported_feature(spec: &PersistentVolumeClaimSpec) -> Option<&'static str>
 fn requested_type(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<VolumeType> {
     let name = annotation(&claim.metadata, VOLUME_TYPE).or(annotation(&class.metadata, DEFAULT_VOLUME_TYPE));
     match name.map(str::to_ascii_lowercase).as_deref() {
-        None | Some("hostpath") => Some(VolumeType::HostPath),
-        Some("local") => Some(VolumeType::Local),
+        Some("hostpath") => Some(VolumeType::HostPath),
+        None | Some("local") => Some(VolumeType::Local),
         Some(_) => None,
     }
 }
 
-fn is_valid_node_path(path: &str) -> bool {
+/// Whether volumes may be below this directory.
+pub fn is_valid_node_path(path: &str) -> bool {
     path.starts_with('/')
         && path.len() <= MAX_NODE_PATH_BYTES
         && !path.contains(char::is_control)
@@ -201,16 +240,19 @@ fn is_valid_node_path(path: &str) -> bool {
 /// The warning for a StorageClass with parameters that have no effect.
 pub(super) fn ignored_parameters(class: &StorageClass) -> Option<String> {
     let names = class.parameters.iter().flat_map(|parameters| parameters.keys());
-    let ignored: Vec<&String> =
-        names.filter(|name| ![NODE_PATH, ENFORCE_SIZE].contains(&name.as_str())).collect();
+    let ignored: Vec<&String> = names
+        .filter(|name| {
+            ![NODE_PATH, ENFORCE_SIZE, path_pattern::PARAMETER, ALLOW_ANY_PATTERN].contains(&name.as_str())
+        })
+        .collect();
     if ignored.is_empty() {
         return None;
     }
 
     let class = class.metadata.name.as_deref().unwrap_or_default();
     Some(format!(
-        "only {NODE_PATH} and {ENFORCE_SIZE} are supported, and directories are always named VOLUME_NAMESPACE_PVC; these \
-         parameters of StorageClass {class:?} have no effect: {ignored:?}"
+        "only {NODE_PATH}, pathPattern and {ENFORCE_SIZE} are supported; these parameters of StorageClass {class:?} have no \
+         effect: {ignored:?}"
     ))
 }
 
@@ -218,16 +260,11 @@ fn new_volume(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
     node: &Node,
-    directory: &str,
+    path: &str,
     volume_type: VolumeType,
 ) -> PersistentVolume {
     let name = local_path::volume_name(claim);
-    let text = |field: &Option<String>| field.clone().unwrap_or_default();
-    let namespace = text(&claim.metadata.namespace);
-    let claim_name = text(&claim.metadata.name);
-    let path = format!("{directory}/{}", directory_name(&name, &namespace, &claim_name));
-
-    let node_name = text(&node.metadata.name);
+    let node_name = node.metadata.name.clone().unwrap_or_default();
     let hostname =
         node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).unwrap_or(&node_name);
     let spec = claim.spec.clone().unwrap_or_default();

@@ -96,8 +96,37 @@ fn node_path_chooses_the_base_directory_and_other_parameters_are_reported() {
         assert_eq!(path.as_str(), expected, "{node_path}");
         assert_eq!(plan::ignored_parameters(&class), None);
     }
-    class.parameters = Some(parsed(json!({"nodePath": "/a", "pathPattern": "b"})));
-    assert!(plan::ignored_parameters(&class).is_some_and(|note| note.ends_with(r#"["pathPattern"]"#)));
+    class.parameters = Some(parsed(json!({"nodePath": "/a", "fsType": "b"})));
+    assert!(plan::ignored_parameters(&class).is_some_and(|note| note.ends_with(r#"["fsType"]"#)));
+}
+
+#[test]
+fn a_pattern_chooses_the_path_below_the_base_directory() {
+    let node = node(json!({"local-path.skiff.dev/folder": "/d"}));
+    let place = |pattern: &str| {
+        let mut class = super::default_class();
+        class.parameters = Some(parsed(json!({"pathPattern": pattern, "allowUnsafePathPattern": "true"})));
+        assert_eq!(plan::ignored_parameters(&class), None);
+
+        match plan::claim_step(&claim(&json!({}), &json!({})), Some(&class), None, Some(&node)) {
+            ClaimStep::Provision(volume) => {
+                let volume = json!(volume);
+                json!([
+                    volume["spec"]["local"]["path"],
+                    volume["metadata"]["annotations"]["local-path.skiff.dev/pattern-path"]
+                ])
+            }
+            ClaimStep::RefusePattern(_) => Value::Null,
+            other => panic!("{other:?}"),
+        }
+    };
+
+    assert_eq!(place("{{ .PVC.Namespace }}/{{ .PVC.Name }}/"), json!(["/d/default/data", "default/data"]));
+    assert_eq!(
+        place("{{ .PVName }}_{{ .PVC.Namespace }}_{{ .PVC.Name }}"),
+        json!(["/d/pvc-7_default_data", null])
+    );
+    assert_eq!(place("../{{ .PVName }}"), Value::Null);
 }
 
 #[test]
@@ -179,7 +208,8 @@ fn annotations_choose_the_volume_type() {
         (Some("local"), None, Some("local")),
         (Some("local"), Some("hostPath"), Some("hostPath")),
         (None, Some("Local"), Some("local")),
-        (None, None, Some("hostPath")),
+        (None, None, Some("local")),
+        (Some("hostPath"), None, Some("hostPath")),
         (Some("local"), Some("nfs"), None),
         (Some(""), None, None),
     ];

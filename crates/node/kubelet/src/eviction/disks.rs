@@ -32,6 +32,13 @@ impl Devices {
         Ok(())
     }
 
+    /// The signals of the disks whose device is chosen.
+    pub fn signals_of(&self, is_chosen: impl Fn(&str) -> bool) -> Vec<Signal> {
+        let devices = [self.node_fs.as_deref(), self.image_fs.as_deref().or(self.node_fs.as_deref())];
+        let chosen = SIGNALS.into_iter().zip(devices).filter(|(_, device)| device.is_some_and(&is_chosen));
+        chosen.flat_map(|((_, signals), _)| signals).collect()
+    }
+
     /// `met` has the signals whose threshold was met since DiskPressure began.
     pub fn describe(&self, observations: &Observations, met: &[Signal]) -> EvictingDisks {
         let has_image_fs = self.image_fs.is_some() && self.image_fs != self.node_fs;

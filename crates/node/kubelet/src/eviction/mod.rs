@@ -33,7 +33,7 @@ use crate::config::eviction::{Condition, EvictionSettings, Signal};
 use crate::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::EVICTED;
-use crate::local_path::EvictingDisks;
+use crate::local_path::{DeletedVolumes, EvictingDisks};
 use crate::metrics::{Kind, Page};
 use crate::pod::{is_critical, uid};
 use crate::stats::{ContainerSample, PodDisks, Stats, StatsError};
@@ -86,6 +86,7 @@ pub(crate) struct EvictionManager {
     pub pods_memory: u64,
     pub conditions: watch::Sender<Conditions>,
     pub disks: watch::Sender<EvictingDisks>,
+    pub deleted_volumes: Arc<DeletedVolumes>,
 }
 
 struct EvictedPod {
@@ -122,8 +123,15 @@ impl EvictionManager {
         history: &mut ThresholdHistory,
         devices: &mut Devices,
     ) -> Result<Vec<EvictedPod>, StatsError> {
+        // A disk with deleted volumes is not under pressure until those are purged. This is asked first, or the last purge could end
+        // after the disk was observed.
+        self.look_up_devices(devices).await;
+        let deferred = devices.signals_of(|device| self.deleted_volumes.may_free(device));
+
         let observations = self.observe_signals().await?;
-        let verdict = evaluate_thresholds(&self.settings, &observations, history, self.clock.now());
+        let mut pressing = observations.clone();
+        pressing.retain(|signal, _| !deferred.contains(signal));
+        let verdict = evaluate_thresholds(&self.settings, &pressing, history, self.clock.now());
         self.conditions.send_if_modified(|current| {
             let changed = *current != verdict.conditions;
             current.clone_from(&verdict.conditions);
@@ -131,7 +139,7 @@ impl EvictionManager {
         });
 
         // Before any eviction, so that the volumes are measured by the time that somebody asks for its cause.
-        self.announce_disks(devices, &observations, &history.met_signals).await;
+        self.announce_disks(devices, &observations, &history.met_signals);
 
         let over_limits = self.enforce_limits().await?;
         // As in upstream's `synchronize`, an eviction for a storage limit ends this round: it may relieve the pressure too.
@@ -143,7 +151,7 @@ impl EvictionManager {
         Ok(self.reclaim(&shortage, history).await?.into_iter().collect())
     }
 
-    async fn announce_disks(&self, devices: &mut Devices, observations: &Observations, met: &[Signal]) {
+    async fn look_up_devices(&self, devices: &mut Devices) {
         let image_fs = self.images.image_fs_mount_point().await;
         match devices.look_up(&self.data_dir, image_fs.as_deref()) {
             // The path that an external runtime reports may not exist here. Its signals are then those of nodefs.
@@ -152,7 +160,9 @@ impl EvictionManager {
             }
             _ => {}
         }
+    }
 
+    fn announce_disks(&self, devices: &Devices, observations: &Observations, met: &[Signal]) {
         let disks = devices.describe(observations, met);
         if *self.disks.borrow() != disks {
             self.disks.send_replace(disks);

@@ -22,7 +22,7 @@ use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
-use crate::local_path::PodPauser;
+use crate::local_path::{DeletedVolumes, Limits, PodPauser};
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
 use crate::object_cache::ObjectCache;
@@ -60,6 +60,7 @@ pub(crate) struct Kubelet {
     pub(super) cut_off_sandboxes: CutOffSandboxes,
     pub evidence: PodEvidence,
     pub pauser: PodPauser,
+    pub(super) deleted_volumes: Arc<DeletedVolumes>,
     pub(super) session_handler: Option<Arc<dyn SessionHandler>>,
     /// Has the policy `none` until it is replaced.
     pub cpus: Arc<CpuManager>,
@@ -96,8 +97,11 @@ impl Kubelet {
         let groups = config.pod_cgroup_names();
         let pauser =
             PodPauser::new(context.clone(), runtime.clone(), groups.clone(), config.data_dir.clone(), None);
+        let limits =
+            Limits { thresholds: config.pressure.thresholds.clone(), image_gc_percent: config.images.high };
 
         Self {
+            deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),
             tracer,
             aligner: None,
             groups,
@@ -131,6 +135,7 @@ impl Kubelet {
             paths: self.config.paths(),
             pauser: self.pauser.clone(),
             prober: Arc::default(),
+            deleted: self.deleted_volumes.clone(),
             locks: Arc::default(),
         }
     }

@@ -341,8 +341,11 @@ impl Kubelet {
             paths: self.config.paths(),
             events: self.events.clone(),
             prober: Default::default(),
+            deleted: self.deleted_volumes.clone(),
         };
         remover.start();
+        self.spawn(self.deleted_volumes.clone().run());
+        self.spawn(self.deleted_volumes.clone().publish(own_node.clone(), node_name.clone()));
 
         let checker = local_path::quota::DirectoryChecker {
             context: self.context.clone(),
@@ -356,13 +359,13 @@ impl Kubelet {
     }
 
     fn start_volume_usage(&self, own_node: &Informer<Node>) -> watch::Sender<local_path::EvictingDisks> {
-        let (observed_disks, disks) = watch::channel(Default::default());
+        let observed_disks = self.deleted_volumes.disks.clone();
         let publisher = local_path::UsagePublisher {
             context: self.context.clone(),
             own_node: own_node.clone(),
             node_name: self.config.node_name.clone(),
             paths: self.config.paths(),
-            disks,
+            disks: observed_disks.subscribe(),
         };
         self.spawn(publisher.run());
         observed_disks
@@ -510,6 +513,7 @@ impl Kubelet {
             pods_memory: machine.memory.saturating_sub(self.config.reserved.memory),
             conditions,
             disks: self.start_volume_usage(own_node),
+            deleted_volumes: self.deleted_volumes.clone(),
         };
         self.spawn(manager.run());
         pressure

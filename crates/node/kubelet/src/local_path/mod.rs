@@ -1,8 +1,11 @@
 //! The node side of the local-path provisioner: publishes the storage directory in a node annotation, creates a
-//! volume's directory at its first mount, and removes the directories of deleted volumes.
+//! volume's directory at its first mount, and keeps the directories of deleted volumes for a while.
 //!
 //! The provisioner (`pod_rules::local_path`) decides where a volume is and when it is deleted.
 
+mod deleted;
+mod directories;
+mod patterns;
 mod pause;
 pub(crate) mod quota;
 mod removal;
@@ -24,6 +27,10 @@ use serde_json::json;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
+pub(crate) use self::deleted::{DeletedVolumes, Limits};
+pub(crate) use self::directories::rename_durably;
+use self::patterns::PatternPath;
+pub(crate) use self::patterns::is_pattern_directory;
 pub(crate) use self::pause::PodPauser;
 pub use self::pause::{Pause, thaw_paused_pods};
 pub(crate) use self::removal::Remover;
@@ -129,21 +136,61 @@ fn is_in_storage_dir(paths: &Paths, path: &Path) -> bool {
 pub(crate) fn can_create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let volume_name = volume.metadata.name.as_deref().unwrap_or_default();
-    is_in_storage_dir(paths, path)
-        || (local_path::is_local_path(volume) && local_path::is_directory_of(&name, volume_name))
+    let is_chosen =
+        local_path::is_directory_of(&name, volume_name) || PatternPath::of(volume, path).is_some();
+    is_in_storage_dir(paths, path) || (local_path::is_local_path(volume) && is_chosen)
+}
+
+/// Fails if a pattern chose `path` for this PersistentVolume, and it leads to other files. Nothing may use it before this has passed.
+pub(crate) fn check_directory(volume: &PersistentVolume, path: &Path) -> io::Result<()> {
+    PatternPath::of(volume, path).map_or(Ok(()), |pattern| pattern.check())
+}
+
+/// Whether what is at `path`, which the PersistentVolume has or had, is its own.
+pub(crate) fn owns_directory(volume: &PersistentVolume, path: &Path) -> io::Result<bool> {
+    PatternPath::of(volume, path).map_or(Ok(true), |pattern| pattern.is_owned())
+}
+
+/// Whether there is anything at `path`, if only a link.
+fn exists(path: &Path) -> io::Result<bool> {
+    match path.lstat() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Durably makes `directory` the missing directory `path` of a PersistentVolume.
+pub(crate) fn put_in_place(
+    paths: &Paths,
+    volume: &PersistentVolume,
+    directory: &Path,
+    path: &Path,
+) -> io::Result<()> {
+    let rename = || rename_durably(directory, path);
+    match PatternPath::of(volume, path) {
+        Some(pattern) => pattern.occupy(paths, &rename),
+        None => record_directory(paths, path).and_then(|()| rename()),
+    }
 }
 
 /// Creates the directory `path` of a PersistentVolume, if it is a local-path volume and has none yet.
 pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
     if path.is_present() || !can_create_directory(paths, volume, path) {
-        return Ok(());
+        // Another volume may have got the path since it was last checked.
+        return check_directory(volume, path);
     }
-    create_recorded_directory(paths, path)
+
+    match PatternPath::of(volume, path) {
+        Some(pattern) => pattern.occupy(paths, &|| host::files::create_dir(path, 0o777)),
+        None => create_recorded_directory(paths, path),
+    }
 }
 
-/// A nodePath may hold other data, so only what is recorded here is ever removed from it.
+/// A nodePath may hold other data, so only what is recorded here is ever removed from it. The record is found by the PV's name, with
+/// which the directory's begins; `patterns` records the others.
 pub(crate) fn record_directory(paths: &Paths, path: &Path) -> io::Result<()> {
     if let Some(name) = path.file_name()
+        && name.to_string_lossy().contains('_')
         && !is_in_storage_dir(paths, path)
         && !paths.is_node_path_volume(path)
     {
@@ -170,10 +217,8 @@ pub(crate) fn create_recorded_directory(paths: &Paths, path: &Path) -> io::Resul
 
 #[cfg(test)]
 mod tests {
-    use pod_rules::volumes;
     use serde_json::{Value, from_value};
 
-    use super::removal::{remove_from_node_path, remove_volume_directory};
     use super::*;
 
     #[test]
@@ -212,45 +257,5 @@ mod tests {
         assert!(!is_new(json!({}), "2", 5, pending()), "another PVC");
         assert!(!is_new(json!({}), "1", 5, json!({"phase": "Running"})));
         assert!(!is_new(json!({}), "1", 5, initializing));
-    }
-
-    #[test]
-    fn only_what_was_created_is_removed_from_a_node_path() {
-        let root = tempfile::tempdir().expect("a directory");
-        let paths = crate::Config::new("n", root.path().join("data")).paths();
-        let disk = root.path().join("disk");
-        for name in ["pvc-1_backup", "pvc-2_default_existing"] {
-            std::fs::create_dir_all(disk.join(name)).expect("created");
-        }
-        let created = disk.join("pvc-1_default_db");
-        for (name, path) in [("pvc-1", &created), ("pvc-2", &disk.join("pvc-2_default_existing"))] {
-            let annotations = json!({volumes::PROVISIONED_BY: local_path::PROVISIONER});
-            let volume = json!({"metadata": {"name": name, "annotations": annotations}});
-            create_directory(&paths, &serde_json::from_value(volume).expect("a PV"), path).expect("created");
-        }
-        assert!(created.is_directory() && paths.is_node_path_volume(&created));
-        let format_1 = root.path().join("data/agent/node-path-volumes/pvc-1_default_db");
-        assert_eq!(std::fs::read_link(format_1).expect("a record"), created);
-        for volume in ["pvc-1", "pvc-2", "pvc-1"] {
-            remove_from_node_path(&paths, volume).expect("removed");
-        }
-        assert!(!created.exists() && !paths.is_node_path_volume(&created));
-        assert_eq!(std::fs::read_dir(&disk).expect("still there").count(), 2);
-    }
-
-    #[test]
-    fn only_the_directories_of_the_volume_are_removed() {
-        let directory = tempfile::tempdir().expect("a folder");
-        for name in ["pvc-1_default_a", "pvc-11_default_b", "pvc-2_default_pvc-1", "pvc-1"] {
-            std::fs::create_dir_all(directory.path().join(name).join("data")).expect("a folder");
-        }
-        for volume in ["pvc-1", "..", ""] {
-            remove_volume_directory(directory.path(), volume).expect("removed");
-        }
-        let left = std::fs::read_dir(directory.path()).expect("still there");
-        let mut left: Vec<_> = left.map(|entry| entry.expect("an entry").file_name()).collect();
-        left.sort();
-        assert_eq!(left, ["pvc-1", "pvc-11_default_b", "pvc-2_default_pvc-1"]);
-        remove_volume_directory(&directory.path().join("none"), "pvc-1").expect("nothing to do");
     }
 }

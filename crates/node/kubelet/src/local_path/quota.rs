@@ -38,14 +38,15 @@ pub(crate) fn enforce(paths: &Paths, volume: &PersistentVolume, directory: &Path
     })
 }
 
-/// Frees the project of a directory that is about to be removed, if it has one.
-pub(crate) fn release(directory: &Path) -> io::Result<()> {
+/// Removes a directory for good, if it exists, and frees its project.
+pub(crate) fn erase(directory: &Path) -> io::Result<()> {
     project_quota::release(directory).map_err(|error| {
         io::Error::new(
             error.kind(),
             format!("failed to release the quota of {}: {error}", directory.display()),
         )
-    })
+    })?;
+    host::remove::remove_tree(directory)
 }
 
 /// Without its disk, a directory is on the file system below, whose remedy would be the wrong one.

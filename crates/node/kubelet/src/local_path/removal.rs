@@ -1,4 +1,4 @@
-//! Removes the directories of deleted volumes. The provisioner asks for that in an annotation of the Node, which also gets
+//! Takes the directories of deleted volumes away, to where `deleted` keeps them. The provisioner asks for that in an annotation of the Node, which also gets
 //! the confirmation.
 
 use std::io;
@@ -17,7 +17,10 @@ use kube::api::{Patch, PatchParams};
 use offload::PathExt;
 use pod_rules::local_path::{self, Removal, removal_key};
 use serde_json::json;
+use small_code::StableSort;
 
+use super::DeletedVolumes;
+use super::patterns::PatternPath;
 use crate::events::EventRecorder;
 use crate::hung_paths::PathProber;
 use crate::paths::Paths;
@@ -33,6 +36,7 @@ pub(crate) struct Remover {
     pub paths: Paths,
     pub events: EventRecorder,
     pub prober: PathProber,
+    pub deleted: Arc<DeletedVolumes>,
 }
 
 impl Remover {
@@ -73,7 +77,7 @@ impl Remover {
             "keeping the directory of PersistentVolume {name}: it is not released from this node with the policy Delete"
         );
 
-        if let Err(error) = self.remove_directory(name.to_owned(), &volume).await {
+        if let Err(error) = self.remove_directory(&volume).await {
             let note = format!("Failed to remove the directory on node {}: {error}", self.node_name);
             self.events.object_event(&reference(&volume), EventType::Warning, "VolumeFailedDelete", &note);
             return Err(error);
@@ -87,9 +91,9 @@ impl Remover {
         Ok(())
     }
 
-    async fn remove_directory(&self, name: String, volume: &PersistentVolume) -> Result<()> {
-        let path = path_of(volume).unwrap_or(Path::new(""));
-        let storage_dirs = self.storage_dirs_to_search(path);
+    async fn remove_directory(&self, volume: &PersistentVolume) -> Result<()> {
+        let path = path_of(volume);
+        let storage_dirs = self.storage_dirs_to_search(volume, path);
         self.prober.check_responds(path.parent().unwrap_or(path)).await?;
         for directory in &storage_dirs {
             self.prober.check_responds(directory).await?;
@@ -103,24 +107,20 @@ impl Remover {
             return Err(missing.into());
         }
 
-        let paths = self.paths.clone();
-        let removal = move || {
-            for directory in storage_dirs {
-                remove_volume_directory(&directory, &name)?;
-            }
-            remove_from_node_path(&paths, &name)
-        };
+        let (paths, deleted, volume) = (self.paths.clone(), self.deleted.clone(), volume.clone());
+        let removal = move || put_directories_away(&paths, &deleted, &volume, &storage_dirs);
         Ok(small_code::spawn_blocking(removal).await??)
     }
 
     /// Only those that can hold the volume at `path`, since another one may hang.
-    fn storage_dirs_to_search(&self, path: &Path) -> Vec<PathBuf> {
+    fn storage_dirs_to_search(&self, volume: &PersistentVolume, path: &Path) -> Vec<PathBuf> {
         let all = self.paths.all_storage_dirs();
         if let Some(parent) = all.iter().find(|directory| Some(directory.as_path()) == path.parent()) {
             return vec![parent.clone()];
         }
         // A PV may also name a storage directory by another path, such as a symlink.
-        if self.paths.is_node_path_volume(path) { Vec::new() } else { all }
+        let is_recorded = self.paths.is_node_path_volume(path) || PatternPath::of(volume, path).is_some();
+        if is_recorded { Vec::new() } else { all }
     }
 }
 
@@ -128,42 +128,48 @@ fn requested_volumes(node: &Node) -> impl Iterator<Item = &str> {
     local_path::removals(node).filter(|(_, removal)| *removal == Removal::Wanted).map(|(volume, _)| volume)
 }
 
-fn path_of(volume: &PersistentVolume) -> Option<&Path> {
-    let spec = volume.spec.as_ref()?;
-    let local = spec.local.as_ref().map(|source| &source.path);
-    local.or(spec.host_path.as_ref().map(|source| &source.path)).map(Path::new)
+fn path_of(volume: &PersistentVolume) -> &Path {
+    Path::new(local_path::path(volume).unwrap_or_default())
 }
 
-/// Removes the directory that this node created for the volume in a `nodePath`, and then its record.
-pub(super) fn remove_from_node_path(paths: &Paths, volume: &str) -> io::Result<()> {
-    for link in crate::files::list(&paths.node_path_links())? {
-        let name = link.file_name().unwrap_or_default().to_string_lossy();
-        if local_path::is_directory_of(&name, volume) {
-            let directory = offload::fs::read_link(&link)?;
-            super::quota::release(&directory)?;
-            host::remove::remove_tree(&directory)?;
-            offload::fs::remove_file(&link)?;
-            tracing::info!(directory = %directory.display(), "removed the directory of a deleted PersistentVolume");
-        }
-    }
-    Ok(())
-}
-
-/// Removes the directory of this volume and nothing else.
-pub(super) fn remove_volume_directory(directory: &Path, volume: &str) -> io::Result<()> {
-    let entries = match offload::fs::read_dir(directory) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
+/// Takes the directories of this volume away, and nothing else.
+pub(super) fn put_directories_away(
+    paths: &Paths,
+    deleted: &DeletedVolumes,
+    volume: &PersistentVolume,
+    storage_dirs: &[PathBuf],
+) -> io::Result<()> {
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    let is_of_volume = |path: &PathBuf| {
+        local_path::is_directory_of(&path.file_name().unwrap_or_default().to_string_lossy(), name)
     };
+    let path = path_of(volume);
+    let pattern = PatternPath::of(volume, path);
 
-    for entry in entries {
-        let entry = entry?;
-        let name = entry.file_name();
-        if name.to_str().is_some_and(|name| local_path::is_directory_of(name, volume)) {
-            super::quota::release(&entry.path())?;
-            host::remove::remove_tree(&entry.path())?;
-            tracing::info!(directory = %entry.path().display(), "removed the directory of a deleted PersistentVolume");
+    let mut directories = Vec::new();
+    for storage in storage_dirs {
+        directories.extend(crate::files::list(storage)?.into_iter().filter(is_of_volume));
+    }
+    // From a `nodePath`, only what this node has created there.
+    let mut links = crate::files::list(&paths.node_path_links())?;
+    links.retain(is_of_volume);
+    for link in &links {
+        directories.push(offload::fs::read_link(link)?);
+    }
+    if let Some(pattern) = &pattern {
+        directories.retain(|directory| directory != path);
+        if pattern.is_owned()? {
+            directories.push(path.to_owned());
         }
     }
-    Ok(())
+
+    // The copies come first, so they are purged before the volume itself.
+    let is_copy = |directory: &Path| directory.file_name() != path.file_name();
+    directories.stable_sort_by_key(|directory| !is_copy(directory));
+    for directory in &directories {
+        deleted.put_away(volume, directory, is_copy(directory))?;
+    }
+
+    links.iter().try_for_each(|link| crate::files::remove_file(link))?;
+    pattern.map_or(Ok(()), |pattern| pattern.release())
 }

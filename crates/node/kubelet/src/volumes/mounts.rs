@@ -233,7 +233,11 @@ impl VolumeManager {
         }
         if !path.starts_with(self.paths.pods_dir()) {
             let is_in_storage_dir = path.parent() == Some(self.paths.storage_dir().as_path());
-            return Ok(is_in_storage_dir || self.paths.is_node_path_volume(path));
+            if is_in_storage_dir || self.paths.is_node_path_volume(path) {
+                return Ok(true);
+            }
+            return crate::local_path::is_pattern_directory(&self.paths, path)
+                .map_err(ConfigError::caused_by);
         }
 
         let table = host::mount::table().map_err(ConfigError::caused_by)?;

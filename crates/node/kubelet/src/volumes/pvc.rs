@@ -187,6 +187,8 @@ impl VolumeManager {
         bound: &BoundVolume<'_>,
         path: &Path,
     ) -> Result<PathBuf, VolumeError> {
+        local_path::check_directory(&bound.persistent, path)
+            .map_err(|error| VolumeError::set_up(bound.name(), error))?;
         let found = self.check_data(pod, bound, path).await?;
         let is_size_enforced = pod_rules::local_path::is_size_enforced(&bound.persistent);
         if is_size_enforced {

@@ -68,7 +68,7 @@ pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
 /// The annotations with the status of local-path volumes, for which the API has no field.
 fn status_annotations(call: &ResourceCall) -> &'static [&'static str] {
     match (&*call.stored.group, &*call.stored.plural) {
-        ("", "nodes") => &[pod_rules::volume_usage::USAGE],
+        ("", "nodes") => &[pod_rules::volume_usage::USAGE, pod_rules::deleted_volumes::DELETED],
         ("", "persistentvolumeclaims") => &[pod_rules::volume_status::STATUS],
         _ => &[],
     }

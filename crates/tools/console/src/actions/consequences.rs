@@ -11,6 +11,8 @@ use why::{Quoted, Text, text};
 use crate::api;
 use crate::cluster::discovery::ObjectRef;
 
+const KEPT_FILES: &str = "The volume is deleted. Its node keeps the files for up to seven days, during which skiff volume \
+                          undelete brings them back. After that, its data is lost.";
 const EMPTY_DIR: &str = "The data in the emptyDir volumes of the pods that end is lost.";
 
 /// The sentences whose condition holds.
@@ -105,7 +107,7 @@ fn effect_of_deletion(resource: &str, object: &Value) -> &'static str {
     match resource {
         "namespaces" => {
             "Everything in this namespace is deleted with it. That includes its PVCs, whose data is lost unless the \
-             volumes are retained."
+             volumes are retained. Local-path volumes are kept for up to seven days."
         }
         "customresourcedefinitions.apiextensions.k8s.io" => {
             "All objects of this kind are deleted with it, in every namespace, and so is everything that they own. \
@@ -114,6 +116,7 @@ fn effect_of_deletion(resource: &str, object: &Value) -> &'static str {
         "persistentvolumes" if hazards::is_retained(object) => {
             "Its storage is retained, but no PVC can use the data until a PersistentVolume names it again."
         }
+        "persistentvolumes" if hazards::is_kept_after_deletion(object) => KEPT_FILES,
         "persistentvolumes" => "Its storage is not retained, so its data is lost.",
         "nodes" => {
             "Its pods are deleted without a drain, and lose their emptyDir data. Its local volumes cannot be used \
@@ -152,13 +155,14 @@ async fn fate_of_volume(client: &Client, name: &str) -> Text {
         Ok(volume) if hazards::is_retained(&volume) => {
             text!("Its volume {} is retained with its data, but no new PVC binds to it by itself.", name)
         }
+        Ok(volume) if hazards::is_kept_after_deletion(&volume) => KEPT_FILES.into(),
         Ok(volume) => text!(
             "Its data is lost for good: the reclaim policy of its volume {} is {}.",
             name,
             volume.str_at("/spec/persistentVolumeReclaimPolicy")
         ),
         Err(error) => text!(
-            "Unless the volume is retained, its data is lost. The volume cannot be read: {}",
+            "Unless the volume is retained, its data is lost, at once or after seven days. The volume cannot be read: {}",
             Quoted::new(&error.to_string())
         ),
     }

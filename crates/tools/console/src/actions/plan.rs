@@ -201,7 +201,7 @@ impl Plan {
                     cluster_flags: cluster.session.cluster_flags.clone(),
                 };
                 // Quoted, because the warnings repeat fields of the deleted object.
-                let warnings = history::create_again(&target, version, is_dry_run).await?;
+                let warnings = history::create_again(&target, version, is_dry_run).await?.warnings;
                 self.warnings = warnings.iter().map(|warning| Quoted::new(warning).into()).collect();
             }
         }

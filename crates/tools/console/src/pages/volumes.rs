@@ -64,6 +64,7 @@ fn activity(action: Action) -> State {
         Action::Restore => "Restoring",
         Action::Move => "Moving",
         Action::Discard => "Discarding copies",
+        Action::Undelete => "Bringing back its files",
         Action::Cancel => "Cancelling",
     };
     State::new(Health::Changing, text)

@@ -167,7 +167,15 @@ impl Edit {
         keys.retain(|key| {
             old[key] != new[key] && !key.starts_with("kubectl.kubernetes.io/") && !key.contains("helm.sh/")
         });
-        keys.retain(|key| ![OPERATOR_FINALIZERS, volume_status::STATUS, volume_usage::USAGE].contains(key));
+        keys.retain(|key| {
+            ![
+                OPERATOR_FINALIZERS,
+                volume_status::STATUS,
+                volume_usage::USAGE,
+                pod_rules::deleted_volumes::DELETED,
+            ]
+            .contains(key)
+        });
         keys
     }
 }

@@ -123,9 +123,12 @@ fn describe_deleted(object: &Value, before: &Objects) -> Finding {
             let effect = if policy == "Retain" { "be deleted" } else { "be deleted with its data" };
             let holder = if claim.name.is_empty() { Text::default() } else { text!(" of {}", claim) };
             let finding = Finding::harm(Category::DeletedVolume, subject, effect);
+            let is_kept = policy == "Delete" && !is_ephemeral && why::hazards::is_kept_after_deletion(object);
+            let kept =
+                Text::from(if is_kept { ", and its node keeps the files for up to seven days" } else { "" });
             Finding {
                 is_harmful: !is_ephemeral,
-                ..finding.because(text!("{}{}; its reclaim policy is {}", size, holder, policy))
+                ..finding.because(text!("{}{}; its reclaim policy is {}{}", size, holder, policy, kept))
             }
         }
         "PersistentVolumeClaim" => {

@@ -1,9 +1,9 @@
 //! Releases a deleted object from what controllers and the server had bound it to, so that it works when it is recreated.
 
 use anyhow::{Result, ensure};
-use api_machinery::names;
 use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
+use api_machinery::{meta, names};
 use kube::Client;
 use serde_json::Value;
 
@@ -14,16 +14,19 @@ use crate::text::Text;
 
 /// The labels that the server derives from a Job's UID, and rejects on another Job.
 const JOB_LABELS: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
+/// The annotation of a recreated Namespace with the UID that it had. It only makes a revert ask for that one's files, which the
+/// server leaves to administrators.
+pub const RECREATED_FROM: &str = "skiff.dev/recreated-from";
 const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
 /// With these, the volume controller takes a new PVC for one that has lost its volume, or provisions on the old node.
-const PVC_BINDING_ANNOTATIONS: [&str; 5] = [
+pub const PVC_BINDING_ANNOTATIONS: [&str; 5] = [
     BOUND_BY_CONTROLLER,
     "pv.kubernetes.io/bind-completed",
     "volume.beta.kubernetes.io/storage-provisioner",
     "volume.kubernetes.io/selected-node",
     "volume.kubernetes.io/storage-provisioner",
 ];
-const ANNOTATIONS: &str = "/metadata/annotations";
+pub const ANNOTATIONS: &str = "/metadata/annotations";
 
 /// Removes fields of the map at a JSON pointer.
 pub fn remove_keys(object: &mut Value, pointer: &str, keys: &[&str]) {
@@ -60,6 +63,15 @@ pub async fn release(target: &Target, version: &Value, object: &mut Value) -> Re
         ("v1", "Secret") if version["type"] == "kubernetes.io/service-account-token" => {
             release_token_secret(client, version, object).await?;
             warnings.push("it gets a new token; copies of the old one may not work".to_owned());
+        }
+        ("v1", "Namespace") => meta::set_annotation(object, RECREATED_FROM, meta::uid(version)),
+        ("apps/v1", "StatefulSet")
+            if version.str_at("/spec/persistentVolumeClaimRetentionPolicy/whenDeleted") == "Delete" =>
+        {
+            warnings.push(
+                "it creates empty volumes in place of PVCs that were deleted with it and not reverted first"
+                    .to_owned(),
+            );
         }
         ("v1", "Pod") => release_pod(version, object),
         ("batch/v1", "Job") if version["spec"]["manualSelector"] != true => {
@@ -103,7 +115,7 @@ async fn release_token_secret(client: &Client, version: &Value, secret: &mut Val
 }
 
 /// Reads the core object that a reference names. An absent or invalid name refers to nothing.
-async fn read_named(
+pub async fn read_named(
     client: &Client,
     plural: &str,
     namespace: Option<&Value>,

@@ -1,6 +1,6 @@
 //! `skiff history namespace/NAME --contents`: lists and recreates the objects that were deleted with a namespace.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
@@ -10,6 +10,7 @@ use small_code::StableSort;
 use super::revert::{self, Options};
 use super::target::{self, Target};
 use super::timeline::{self, Entry};
+use super::volumes;
 use crate::command::print;
 use crate::reader::ResourcePath;
 
@@ -84,7 +85,15 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
     }
 
     let mut failures = 0;
+    let mut lacks_pvc = false;
     for object in &contents.objects {
+        // A StatefulSet or an operator would create the PVC afresh, and start with no data.
+        if lacks_pvc && !FIRST_KINDS.contains(&object.target.resource.kind.as_str()) {
+            bail!(
+                "no workload is recreated while a PVC is missing; repeat the command, with --force to accept empty volumes"
+            );
+        }
+
         let label = object.target.label();
         let outcome = if has_finished(&object.state) {
             Ok("had finished, and is not run again")
@@ -100,6 +109,7 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
             Err(error) => {
                 eprintln!("Error: {}", escape(&format!("{error:#}")));
                 failures += 1;
+                lacks_pvc |= volumes::is_pvc(&object.state);
             }
         }
     }
@@ -121,7 +131,8 @@ async fn restore_object(
     let existing = match target.current(&path).await? {
         Some(existing) => existing,
         None => match revert::recreate(target, state, options).await {
-            Ok(()) => return Ok("recreated"),
+            Ok(recreation) if recreation.has_files => return Ok("recreated with its files"),
+            Ok(_) => return Ok("recreated"),
             // A controller may have been faster.
             Err(error) => target.current(&path).await?.ok_or(error)?,
         },
@@ -135,6 +146,18 @@ async fn restore_object(
             .map_err(target::quote_refusal)
             .with_context(|| format!("cannot restore {}", target.label()))?;
         return Ok("recreated");
+    }
+    if volumes::is_pvc(state) {
+        ensure!(
+            !timeline::is_deleting(&existing) && !volumes::lacks_files(&existing),
+            "{} exists, but has not got its files; delete it, and try again",
+            target.label()
+        );
+        if existing["spec"]["volumeName"] != state["spec"]["volumeName"]
+            && !state["spec"]["volumeName"].is_null()
+        {
+            return Ok("exists without its earlier volume, and is kept");
+        }
     }
     Ok("exists, and is kept")
 }
@@ -166,6 +189,11 @@ fn has_finished(object: &Value) -> bool {
 
 /// Whether a controller creates the object. A Service's Endpoints have no owner, but are not recorded.
 fn is_controlled(object: &Value) -> bool {
+    // Its StatefulSet or operator would create it without its data.
+    if volumes::is_pvc(object) {
+        return volumes::is_ephemeral(object);
+    }
+
     let mut owners = object["metadata"]["ownerReferences"].array_or_empty().iter();
     owners.any(|owner| owner["controller"] == true)
         || (object["kind"] == "ConfigMap" && object["metadata"]["name"] == "kube-root-ca.crt")

@@ -2,7 +2,8 @@
 //!
 //! The `command` reads the server's records through the API, computes the `diff`s of the `timeline`, and prints them as
 //! `text`. A `revert` is an ordinary write to the `target`: it finds the last change of `intent` and computes its `undo`,
-//! or recreates the object without its old `bindings`. `contents` does that for all objects of a deleted namespace.
+//! or recreates the object without its old `bindings`, and a PVC with the files of its deleted `volumes`. `contents`
+//! does that for all objects of a deleted namespace.
 
 mod bindings;
 pub mod command;
@@ -13,10 +14,11 @@ mod target;
 mod text;
 mod timeline;
 mod undo;
+mod volumes;
 
 pub use crate::diff::{FieldChange, changes, redact};
 pub use crate::users::is_component;
-pub use revert::{create_again, user_fields};
+pub use revert::{Recreation, create_again, user_fields};
 pub use target::{Page, Target, read_page};
 pub use timeline::{Entry, transition};
 pub use undo::{Conflict, undo};

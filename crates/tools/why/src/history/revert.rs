@@ -3,13 +3,14 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use http::Method;
-use pod_rules::{volume_record, volume_status, volume_usage};
+use pod_rules::{deleted_volumes, volume_record, volume_status, volume_usage};
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
 use super::intent::{self, NoIntent};
 use super::target::{Target, Version, quote_refusal, status_code};
 use super::timeline::{self, Entry};
+use super::volumes::DeletedVolume;
 use super::{bindings, text, undo};
 use crate::command::print;
 use crate::diff;
@@ -20,8 +21,13 @@ const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labe
 /// The fields that an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
 const KEPT_METADATA: [&str; 4] = ["uid", "resourceVersion", "finalizers", "ownerReferences"];
 /// The orders and reports of local-path volumes, which belong to no version. An old order would be carried out again.
-pub const VOLUME_ANNOTATIONS: [&str; 4] =
-    [volume_status::REQUEST, volume_status::STATUS, volume_record::RECORD, volume_usage::USAGE];
+pub const VOLUME_ANNOTATIONS: [&str; 5] = [
+    volume_status::REQUEST,
+    volume_status::STATUS,
+    volume_record::RECORD,
+    volume_usage::USAGE,
+    deleted_volumes::DELETED,
+];
 /// Counters of rollouts, which advance whatever the user writes.
 const ROLLOUT_COUNTERS: [&str; 2] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];
@@ -217,8 +223,8 @@ pub fn ensure_not_deleting(target: &Target, current: Option<&Value>) -> Result<(
 
 async fn recreate_revision(target: &Target, version: &Value, revision: u64, options: Options) -> Result<()> {
     options.permit(target, Hazard::of_recreation(version))?;
-    recreate(target, version, options).await?;
-    print(&format!("{} recreated from revision {revision}{}.\n", target.label(), options.suffix()))?;
+    let files = if recreate(target, version, options).await?.has_files { " with its files" } else { "" };
+    print(&format!("{} recreated from revision {revision}{files}{}.\n", target.label(), options.suffix()))?;
     if target.is_namespace() {
         eprintln!(
             "Note: it is empty. --contents lists the objects that it held, and --contents --revert recreates them."
@@ -227,19 +233,57 @@ async fn recreate_revision(target: &Target, version: &Value, revision: u64, opti
     Ok(())
 }
 
-/// Creates a deleted object again, and warns of what does not come back with it.
-pub async fn recreate(target: &Target, version: &Value, options: Options) -> Result<()> {
-    for warning in create_again(target, version, options.is_dry_run).await? {
-        eprintln!("Warning: {}: {}", target.label(), escape(&warning));
-    }
-    Ok(())
+/// What has come back.
+pub struct Recreation {
+    /// Whether it is a PVC that has got the files of its deleted volume.
+    pub has_files: bool,
+    /// What does not come back with it.
+    pub warnings: Vec<String>,
 }
 
-/// Creates a deleted object again. Returns warnings about what does not come back with it.
-pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) -> Result<Vec<String>> {
-    let failed = || format!("cannot recreate {}", target.label());
+/// Creates a deleted object again, and warns of what does not come back with it.
+pub async fn recreate(target: &Target, version: &Value, options: Options) -> Result<Recreation> {
+    let recreation = create(target, version, options.is_dry_run, options.is_forced).await?;
+    for warning in &recreation.warnings {
+        eprintln!("Warning: {}: {}", target.label(), escape(warning));
+    }
+    Ok(recreation)
+}
+
+/// Creates a deleted object again. Fails for a local-path PVC that does not get its files back.
+pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) -> Result<Recreation> {
+    create(target, version, is_dry_run, false).await
+}
+
+async fn create(
+    target: &Target,
+    version: &Value,
+    is_dry_run: bool,
+    accepts_empty_volume: bool,
+) -> Result<Recreation> {
+    let label = target.label();
+    let failed = || format!("cannot recreate {label}");
     let mut object = object_to_write(version, None);
-    let mut warnings = bindings::release(target, version, &mut object).await.with_context(failed)?;
+
+    let mut warnings = Vec::new();
+    if let Some(volume) = DeletedVolume::of(target, version).await.with_context(failed)? {
+        match volume.bring_back(target, &object, is_dry_run).await {
+            Ok(()) if is_dry_run => {
+                let warning = "a dry run does not check that its node still keeps its files".to_owned();
+                return Ok(Recreation { has_files: false, warnings: vec![warning] });
+            }
+            Ok(()) => return Ok(Recreation { has_files: true, warnings }),
+            Err(error) if accepts_empty_volume => {
+                warnings.push(format!("it gets a new, empty volume, since {error:#}"));
+                bindings::remove_keys(&mut object, "/spec", &["volumeName"]);
+            }
+            Err(error) => bail!(
+                "{}: {error:#}. With --force, `skiff history` recreates it with an empty volume",
+                failed()
+            ),
+        }
+    }
+    warnings.extend(bindings::release(target, version, &mut object).await.with_context(failed)?);
 
     let path = target.path_for(version);
     let collection = path.rsplit_once('/').map_or("", |(collection, _)| collection);
@@ -251,7 +295,7 @@ pub async fn create_again(target: &Target, version: &Value, is_dry_run: bool) ->
         }
         attempts += 1;
     }
-    Ok(warnings)
+    Ok(Recreation { has_files: false, warnings })
 }
 
 /// The part of a state that an undo compares.

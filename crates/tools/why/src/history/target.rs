@@ -141,7 +141,7 @@ impl Target {
     }
 
     /// Reads pages, from the newest change on, until `is_enough` or the end.
-    pub(super) async fn changes(&self, is_enough: &dyn Fn(&[Entry]) -> bool) -> Result<Changes> {
+    pub(super) async fn changes(&self, is_enough: &(dyn Fn(&[Entry]) -> bool + Sync)) -> Result<Changes> {
         let mut changes = Changes::default();
         let mut below = u64::MAX;
         let mut is_complete = true;

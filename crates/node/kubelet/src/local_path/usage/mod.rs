@@ -17,6 +17,7 @@ use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
+use pod_rules::path_pattern::OWNERS_DIRECTORY;
 use pod_rules::volume_usage::{self, Amount, DiskName, USAGE, Usage};
 use pod_rules::volumes::annotation;
 use serde_json::json;
@@ -177,6 +178,10 @@ fn parents(paths: &Paths) -> io::Result<Parents> {
         parents.insert(storage, None);
     }
 
+    for base in super::directories::all_bases(paths)? {
+        parents.insert(base.join(OWNERS_DIRECTORY), None);
+    }
+
     for link in crate::files::list(&paths.node_path_links())? {
         let directory = match offload::fs::read_link(&link) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -205,7 +210,8 @@ fn list(parent: &Path, volumes: Option<&BTreeSet<String>>) -> io::Result<Listing
         let entry = entry?;
         let Ok(name) = entry.file_name().into_string() else { continue };
         let Some((volume, _)) = volume_usage::classify(&name) else { continue };
-        if volumes.is_none_or(|volumes| volumes.contains(volume)) && entry.file_type()?.is_dir() {
+        let is_volume = parent.ends_with(OWNERS_DIRECTORY) || entry.file_type()?.is_dir();
+        if volumes.is_none_or(|volumes| volumes.contains(volume)) && is_volume {
             listing.insert(name, entry.ino());
         }
         if listing.len() == MAX_DIRECTORIES {
@@ -216,7 +222,8 @@ fn list(parent: &Path, volumes: Option<&BTreeSet<String>>) -> io::Result<Listing
 }
 
 fn measure(directory: &Path) -> io::Result<Measurement> {
-    let used = host::disk_usage::taken(directory)?;
+    // A volume of a `pathPattern` is listed by its record, which is a link to it.
+    let used = host::disk_usage::taken(&directory.real_path()?)?;
     // These fail if it has gone meanwhile, when the walk may have found only a part.
     let device = host::mount::mount_containing(directory)?.device;
     let real_path = directory.real_path()?;

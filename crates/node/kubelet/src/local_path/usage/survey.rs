@@ -231,7 +231,8 @@ impl Survey {
     /// With their volumes. The copies come last.
     fn directories(&self) -> Vec<(&str, Part, &Directory)> {
         let mut all = Vec::new();
-        for (name, directory) in self.parents.values().flat_map(|parent| &parent.directories) {
+        // Backwards, so that the record of a `pathPattern`, which names the right PV, comes before its base directory.
+        for (name, directory) in self.parents.values().rev().flat_map(|parent| &parent.directories) {
             all.extend(volume_usage::classify(name).map(|(volume, part)| (volume, part, directory)));
         }
         all.stable_sort_by_key(|(_, part, _)| *part == Part::Copy);

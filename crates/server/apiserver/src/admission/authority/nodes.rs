@@ -4,6 +4,7 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use pod_rules::deleted_volumes::{DELETED, PURGE};
 use pod_rules::helm::{CONTROL_PLANE_LABEL, NODE_LABEL};
 use pod_rules::local_path::DIRECTORY;
 use pod_rules::volume_usage::USAGE;
@@ -57,11 +58,18 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
         write.require(Authority::Administrator, &reason).await?;
     }
 
+    let mut keys =
+        meta::annotations(write.new_object()).into_iter().flat_map(|annotations| annotations.keys());
+    if let Some(key) = keys.find(|key| key.starts_with(PURGE) && sets_annotation(write, key)) {
+        let reason = format!("the annotation {key} erases the files of a deleted volume");
+        write.require(Authority::Administrator, &reason).await?;
+    }
+
     // The provisioner creates PVs below this directory, so whoever chooses it can lead other users' volumes to any path of
-    // the host. False usage would have `skiff why` advise deleting another's data. Both are a part of the node's status, and
-    // need the same permission.
+    // the host. False usage would have `skiff why` advise deleting another's data, and a false list of deleted volumes would
+    // have an administrator purge the wrong one. All are a part of the node's status, and need the same permission.
     if write.request.operation == Operation::Update
-        && let Some(key) = [DIRECTORY, USAGE].into_iter().find(|key| sets_annotation(write, key))
+        && let Some(key) = [DIRECTORY, USAGE, DELETED].into_iter().find(|key| sets_annotation(write, key))
     {
         let status_write = RequestInfo { subresource: "status".to_owned(), ..write.request.info.clone() };
         if !write.allows(&status_write).await? {

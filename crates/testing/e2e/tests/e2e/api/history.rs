@@ -271,6 +271,7 @@ fn fill_namespace(cluster: &Cluster) {
     cluster.kubectl("-n shop create job done --image=skiff.local/busybox:1.35 -- true");
     cluster.api_in("shop").wait_until_ready::<Job>("done");
     cluster.api_in("shop").wait_until_ready::<Pod>("user");
+    cluster.kubectl("-n shop exec user -- sh -c 'echo rows >/d/file'");
 }
 
 #[test]
@@ -291,10 +292,13 @@ fn a_deleted_namespace_comes_back_with_objects_that_work() {
     cluster.try_kubectl("get namespace shop").expect_err("a dry run stores nothing");
 
     let output = must(&cluster, "namespace/shop --contents --revert 2>&1");
-    for warning in ["a new volume", "a new token", "a new cluster IP", "a new node port"] {
+    for warning in
+        ["shop/data recreated with its files", "a new token", "a new cluster IP", "a new node port"]
+    {
         assert!(output.contains(warning), "{warning} in {output}");
     }
     cluster.api_in("shop").wait_until_ready::<Pod>("user");
+    assert_eq!(cluster.kubectl("-n shop exec user -- cat /d/file"), "rows");
     until(60, "a new token", || cluster.get("-n shop secret token")["data"]["token"].is_string());
     assert_eq!(cluster.get("-n shop serviceaccount default")["imagePullSecrets"][0]["name"], "pull");
     assert_eq!(cluster.kubectl("-n shop get deployments,jobs -o name"), "deployment.apps/web");

@@ -218,20 +218,25 @@ fn data_outlives_its_pod_and_goes_with_its_claim() {
     cluster.wait_for(60, "pod/scratch", ".status.phase", |phase| phase == "Succeeded");
     assert_eq!(cluster.kubectl("logs scratch"), "it works");
 
-    // A volume with a mount in it waits until that is unmounted, and does not hold up another one.
+    // A mount in a deleted volume moves with it. The ephemeral volume is not kept.
     let user = cluster.state().join("user").display().to_string();
     cluster.inside(&format!(
         "mkdir {user} {path}/mounted && touch {user}/kept && mount --bind {user} {path}/mounted"
     ));
     cluster.kubectl("delete statefulset db");
     cluster.kubectl("delete pvc data-db-0 --timeout=60s");
-    let refused = format!("grep 'is a mount point' {}/agent/agent.log", cluster.data().display());
-    until(60, "the kubelet refuses the removal", || cluster.try_inside(&refused).is_ok());
     cluster.kubectl("delete pod scratch");
-    until(60, "its claim goes with it", || !cluster.kubectl("get pvc,pv").contains("scratch-v"));
-    cluster.inside(&format!("test -f {user}/kept && umount {path}/mounted"));
-    until(60, "nothing is left", || cluster.kubectl("get pv -o name").is_empty());
-    cluster.inside(&format!("test ! -e {path}"));
+    until(60, "nothing is left", || cluster.kubectl("get pvc,pv -o name").is_empty());
+    let kept =
+        cluster.inside(&format!("test ! -e {path} && echo {}/storage/.deleted/*", cluster.data().display()));
+    cluster.inside(&format!("test -f {kept}/data/below/here/kept"));
+
+    // Its purge leaves what is mounted alone.
+    let id = kept.rsplit('/').next().expect("an ID");
+    cluster.kubectl(&format!("annotate node skiff-node purge.local-path.skiff.dev/{id}=wanted"));
+    let refusals = "get events --field-selector reason=DeletedVolumeFailedPurge";
+    until(60, "the kubelet refuses the removal", || cluster.kubectl(refusals).contains("is a mount point"));
+    cluster.inside(&format!("test -f {user}/kept && umount {kept}/gone/mounted"));
     a_disk_is_attached_where_its_pod_is(&Arc::new(cluster));
 }
 

@@ -310,10 +310,18 @@ fn node_annotations_do_not_move_or_remove_volumes(cluster: &Cluster, shop: &Shop
     };
     until(30, "the role takes effect", || annotate("example.com/note=1").is_ok());
 
-    for pair in ["local-path.skiff.dev/folder=/elsewhere", "local-path.skiff.dev/usage=false"] {
+    for pair in [
+        "local-path.skiff.dev/folder=/elsewhere",
+        "local-path.skiff.dev/usage=false",
+        "local-path.skiff.dev/deleted=false",
+    ] {
         let refusal = annotate(pair).expect_err("only the node sets it");
         assert!(refusal.contains("nodes/status"), "{refusal}");
     }
+
+    let refusal =
+        annotate("purge.local-path.skiff.dev/b2c4d5f6g7=wanted").expect_err("only administrators purge");
+    assert!(refusal.contains("grant cluster-admin"), "{refusal}");
 
     annotate(&format!("remove.local-path.skiff.dev/{}=wanted", shop.volume)).expect("an ordinary annotation");
     cluster.wait_for(30, "node/skiff-node", ".metadata.annotations", |all| !all.contains(&shop.volume));

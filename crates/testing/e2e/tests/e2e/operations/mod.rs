@@ -3,6 +3,7 @@
 pub mod cold_start;
 pub mod console;
 mod damaged_files;
+mod deleted_volumes;
 mod double_mishaps;
 pub mod etcd;
 mod etcd_versions;

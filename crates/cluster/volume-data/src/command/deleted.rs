@@ -1,0 +1,239 @@
+//! The deleted volumes in `skiff volume list`, `undelete` and `purge`.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use api_client::{Api, Context};
+use api_machinery::names::is_dns1123_label;
+use api_machinery::table::{human_duration, since};
+use api_machinery::terminal::escape;
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolumeClaim, PersistentVolumeClaimSpec, VolumeResourceRequirements,
+};
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use kube::api::ListParams;
+use pod_rules::deleted_volumes::{self, DeletedVolume, PURGE, RETENTION, Report};
+use pod_rules::node_status::is_ready;
+use pod_rules::volume_data::reported_loss;
+use pod_rules::volume_status::{REQUEST, Request, restored_volume_name};
+use pod_rules::volumes::{self, SELECTED_NODE};
+use serde_json::json;
+use small_code::StableSort;
+use tokio::time::Instant;
+
+use super::list::print_table;
+use super::request::{POLL_INTERVAL, Requester};
+use crate::protocol::describe_bytes;
+
+const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
+/// What `--namespace-uid` takes for a volume whose namespace was not recorded.
+const UNKNOWN_UID: &str = "unknown";
+
+/// What the user may see.
+pub struct Listing {
+    volumes: Vec<DeletedVolume>,
+    omitted: usize,
+    /// The names and UIDs of the namespaces that exist.
+    namespaces: Vec<(String, String)>,
+}
+
+/// `None` if the user lacks the permission.
+fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
+    match result {
+        Err(kube::Error::Api(refusal)) if refusal.code == 403 => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+impl Listing {
+    /// From the Nodes, or else from the Namespace `own`. `None` if the user may read neither.
+    pub async fn read(context: &Context, own: &str) -> Result<Option<Listing>> {
+        let all = ListParams::default();
+        let namespaces_api = Api::<Namespace>::all(context.client.clone());
+        let namespaces = match unless_forbidden(namespaces_api.list(&all).await)? {
+            Some(listed) => listed.items,
+            None => match unless_forbidden(namespaces_api.get_opt(own).await)? {
+                Some(namespace) => Vec::from_iter(namespace),
+                None => return Ok(None),
+            },
+        };
+
+        let reports: Vec<Report> =
+            match unless_forbidden(Api::<Node>::all(context.client.clone()).list(&all).await)? {
+                Some(nodes) => nodes.items.iter().map(Report::of_node).collect(),
+                None => namespaces.iter().map(|namespace| Report::of(&namespace.metadata)).collect(),
+            };
+        let identify = |Namespace { metadata, .. }| {
+            (metadata.name.unwrap_or_default(), metadata.uid.unwrap_or_default())
+        };
+        Ok(Some(Listing {
+            omitted: reports.iter().map(|report| report.omitted).fold(0, usize::saturating_add),
+            volumes: reports.into_iter().flat_map(|report| report.volumes).collect(),
+            namespaces: namespaces.into_iter().map(identify).collect(),
+        }))
+    }
+
+    fn is_of_current_namespace(&self, volume: &DeletedVolume) -> bool {
+        self.namespaces.iter().any(|(name, uid)| *name == volume.namespace && *uid == volume.namespace_uid)
+    }
+
+    /// Prints the table of one namespace or of all, if it has rows. Returns whether it has.
+    pub fn print(mut self, context: &Context, namespace: Option<&str>, follows_table: bool) -> bool {
+        self.volumes.retain(|volume| namespace.is_none_or(|namespace| namespace == volume.namespace));
+        self.volumes.stable_sort_by_key(|volume| (volume.namespace.clone(), volume.claim.clone()));
+
+        let now = context.clock.now();
+        let describe = |volume: &DeletedVolume| {
+            let left = RETENTION.as_secs().saturating_sub(volume.kept_seconds);
+            let mut notes = Vec::from_iter(volume.is_copy.then(|| "an earlier copy".to_owned()));
+            if !self.is_of_current_namespace(volume) {
+                notes.push(format!("needs --namespace-uid {}", namespace_uid(volume)));
+            }
+            [
+                volume.namespace.clone(),
+                volume.claim.clone(),
+                volume.node.clone(),
+                volume.bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
+                volume
+                    .deleted
+                    .map_or_else(|| "unknown".to_owned(), |time| format!("{} ago", since(time, now))),
+                human_duration(left.cast_signed()),
+                volume.id.clone(),
+                notes.join("; "),
+            ]
+        };
+
+        let rows: Vec<_> = self.volumes.iter().map(describe).collect();
+        if !rows.is_empty() {
+            if follows_table {
+                println!();
+            }
+            print_table(
+                ["NAMESPACE", "DELETED PVC", "NODE", "USED", "DELETED", "KEPT FOR", "ID", "NOTES"],
+                &rows,
+            );
+        }
+        if self.omitted > 0 {
+            eprintln!(
+                "Note: {} older deleted volumes are not listed. `skiff history --revert` still finds them.",
+                self.omitted
+            );
+        }
+        !rows.is_empty()
+    }
+
+    /// Several of one name may be different data, so none is guessed. A copy is taken only by its ID.
+    fn choose(&self, namespace: &str, claim: &str, id: Option<&str>) -> Result<&DeletedVolume> {
+        let is_wanted = |volume: &&DeletedVolume| match id {
+            Some(id) => volume.id == id,
+            None => !volume.is_copy,
+        };
+        let of_claim =
+            self.volumes.iter().filter(|volume| volume.namespace == namespace && volume.claim == claim);
+
+        match of_claim.filter(is_wanted).collect::<Vec<_>>()[..] {
+            [only] => Ok(only),
+            [] => bail!(
+                "no node keeps such a deleted volume of PVC {namespace}/{claim}; see `skiff volume list`"
+            ),
+            ref several => bail!(
+                "PVC {namespace}/{claim} has {} deleted volumes; choose one from `skiff volume list` with --id",
+                several.len()
+            ),
+        }
+    }
+}
+
+fn namespace_uid(volume: &DeletedVolume) -> &str {
+    if volume.namespace_uid.is_empty() { UNKNOWN_UID } else { &volume.namespace_uid }
+}
+
+async fn read_listing(context: &Context, namespace: &str) -> Result<Listing> {
+    let listing = Listing::read(context, namespace).await?;
+    listing.with_context(|| {
+        format!("finding deleted volumes requires permission to get the Namespace {namespace}")
+    })
+}
+
+/// Brings the files back: to a new PVC, or to an existing one whose data is missing, as after the restore of a snapshot.
+pub async fn undelete(
+    context: &Context,
+    namespace: &str,
+    source: &str,
+    new_name: Option<&str>,
+    mut request: Request,
+) -> Result<()> {
+    let listing = read_listing(context, namespace).await?;
+    let deleted = listing.choose(namespace, source, request.deleted.as_deref())?;
+    ensure!(
+        request.namespace_uid.is_some() || listing.is_of_current_namespace(deleted),
+        "the volume may be of an earlier namespace {namespace}, which may have been another team's. If this one is to get it, an \
+         administrator can pass --namespace-uid {}",
+        escape(namespace_uid(deleted))
+    );
+    request.deleted = Some(deleted.id.clone());
+    request.to = Some(deleted.node.clone());
+
+    let name = new_name.unwrap_or(source);
+    let requester = Requester::new(context, namespace);
+    if let Some(existing) =
+        Api::<PersistentVolumeClaim>::namespaced(context.client.clone(), namespace).get_opt(name).await?
+    {
+        ensure!(
+            reported_loss(&existing).is_some() || volumes::volume_name(&existing) == Some(&deleted.volume),
+            "PVC {name} exists. Pass --as to get the files in a new PVC, or stop its pods and delete it first"
+        );
+        return requester.submit(name, request).await;
+    }
+
+    // A copy may be of a volume that still exists.
+    let volume_name = if deleted.is_copy {
+        restored_volume_name(namespace, name, &request.id)
+    } else {
+        deleted.volume.clone()
+    };
+    let requests = Some([("storage".to_owned(), Quantity(deleted.capacity.clone()))].into());
+    let spec = PersistentVolumeClaimSpec {
+        access_modes: Some(deleted.access_modes.clone()),
+        resources: Some(VolumeResourceRequirements { requests, limits: None }),
+        storage_class_name: Some(deleted.class.clone()),
+        volume_name: Some(volume_name),
+        ..PersistentVolumeClaimSpec::default()
+    };
+
+    let mut claim = PersistentVolumeClaim { spec: Some(spec), ..PersistentVolumeClaim::default() };
+    claim.metadata.name = Some(name.to_owned());
+    let annotations = [(REQUEST, serde_json::to_string(&request)?), (SELECTED_NODE, deleted.node.clone())];
+    claim.metadata.annotations = Some(annotations.map(|(key, value)| (key.to_owned(), value)).into());
+    requester.create(name, &claim, &request).await
+}
+
+/// Has the node erase the files, and waits until it has.
+pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&str>) -> Result<()> {
+    let listing = read_listing(context, namespace).await?;
+    let DeletedVolume { id, node, .. } = listing.choose(namespace, claim, id)?;
+    ensure!(is_dns1123_label(id).is_empty(), "node {} has listed an invalid ID", escape(node));
+
+    let nodes = Api::<Node>::all(context.client.clone());
+    let request = json!({"metadata": {"annotations": {format!("{PURGE}{id}"): "wanted"}}});
+    nodes.merge(node, request).await.context("cannot purge the volume, which only an administrator may")?;
+
+    let deadline = Instant::now() + PURGE_TIMEOUT;
+    loop {
+        let current = nodes.get(node).await?;
+        if !deleted_volumes::purge_requests(&current).any(|requested| requested == id) {
+            let is_listed = Report::of_node(&current).volumes.iter().any(|volume| volume.id == *id);
+            ensure!(!is_listed, "the request was withdrawn, and node {node} still keeps the files");
+            println!("purged the deleted volume {id} of PVC {namespace}/{claim} on node {node}");
+            return Ok(());
+        }
+
+        ensure!(is_ready(&current), "node {node} is not ready, and purges the files when it is back");
+        ensure!(
+            Instant::now() < deadline,
+            "node {node} has not finished the purge yet, and goes on; see its events"
+        );
+        let waited = context.shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
+        waited.with_context(|| format!("node {node} goes on with the purge"))?;
+    }
+}

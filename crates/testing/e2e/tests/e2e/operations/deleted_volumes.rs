@@ -1,0 +1,222 @@
+//! The files of deleted local-path volumes: who gets them back, and when they are purged. Also the paths of a `pathPattern`.
+
+use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
+
+use crate::harness::machine::{Cluster, Form, binary, until};
+
+/// A server with a user `team` who administers `shop`, and its own kubeconfig.
+struct Shop(Cluster);
+
+impl Shop {
+    /// `disk` has the options of a tmpfs for the data directory.
+    fn start(name: &str, disk: &str) -> Shop {
+        let cluster = Cluster::machine(name, Form::Server);
+        let data = cluster.data().display().to_string();
+        cluster.inside(&format!(
+            "mkdir -p {data} && mount -t tmpfs -o {disk} disk {data} && mkdir -p {data}/agent/images && \
+             cp out/images/busybox.tar {data}/agent/images"
+        ));
+        cluster.start_control_plane();
+        cluster.api().wait_until_ready::<Node>("skiff-node");
+
+        let shop = Shop(cluster);
+        shop.create_namespace();
+        shop
+    }
+
+    fn create_namespace(&self) {
+        self.0.kubectl("create namespace shop");
+        self.0.kubectl("-n shop create rolebinding team --clusterrole admin --serviceaccount shop:default");
+        self.0.api_in("shop").wait_until_created::<ServiceAccount>("default");
+
+        let token = self.0.kubectl("-n shop create token default");
+        let file = self.0.state().join("team.yaml").display().to_string();
+        self.0.kubectl(&format!("config view --raw --flatten >{file}"));
+        self.0.kubectl(&format!("config --kubeconfig {file} set-credentials team --token {token}"));
+        self.0.kubectl(&format!("config --kubeconfig {file} set-context --current --user team"));
+        until(30, "the team can use its namespace", || self.team("volume list").is_ok());
+    }
+
+    fn skiff(&self, arguments: &str, kubeconfig: &std::path::Path) -> Result<String, String> {
+        let line =
+            format!("{} {arguments} -n shop --kubeconfig {} 2>&1", binary().display(), kubeconfig.display());
+        self.0.try_inside(&line)
+    }
+
+    fn admin(&self, arguments: &str) -> Result<String, String> {
+        self.skiff(arguments, &self.0.kubeconfig())
+    }
+
+    fn team(&self, arguments: &str) -> Result<String, String> {
+        self.skiff(arguments, &self.0.state().join("team.yaml"))
+    }
+
+    fn create_pod(&self, claim: &str) {
+        self.0.apply(&format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {claim}, namespace: shop}}, spec: {{terminationGracePeriodSeconds: 0,
+               volumes: [{{name: v, persistentVolumeClaim: {{claimName: {claim}}}}}],
+               containers: [{{name: c, image: 'skiff.local/busybox:1.35', command: [sleep, '5004'],
+                 volumeMounts: [{{name: v, mountPath: /data}}]}}]}}}}"
+        ));
+    }
+
+    fn create_claim(&self, claim: &str, class: &str) {
+        self.0.apply(&format!(
+            "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {claim}, namespace: shop}},
+               spec: {{storageClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}"
+        ));
+        self.create_pod(claim);
+    }
+
+    /// Runs a command in the pod of a PVC.
+    fn run(&self, claim: &str, command: &str) -> String {
+        self.0.api_in("shop").wait_until_ready::<Pod>(claim);
+        self.0.kubectl(&format!("-n shop exec {claim} -- sh -c '{command}'"))
+    }
+
+    fn delete(&self, claim: &str) {
+        let volume = self.0.kubectl(&format!("-n shop get pvc {claim} -o jsonpath={{.spec.volumeName}}"));
+        self.0.kubectl(&format!("-n shop delete pod/{claim} pvc/{claim} --ignore-not-found --timeout=60s"));
+        until(60, "the PV is gone", || !self.0.kubectl("get pv -o name").contains(&volume));
+    }
+
+    /// Waits until the administrator's list has the deleted volumes of exactly these PVCs.
+    fn wait_for_deleted(&self, expected: &[&str]) {
+        until(60, &format!("the deleted volumes are {expected:?}"), || {
+            let list = self.admin("volume list").expect("a list");
+            let rows = list.split_once("DELETED PVC").map_or("", |(_, rows)| rows).lines().skip(1);
+            rows.filter_map(|row| row.split_whitespace().nth(1)).eq(expected.iter().copied())
+        });
+    }
+
+    fn wait_for_event(&self, reason: &str, expected: &str) {
+        let events = format!("get events -A --field-selector reason={reason}");
+        until(60, expected, || self.0.kubectl(&events).contains(expected));
+    }
+}
+
+#[track_caller]
+fn assert_refused(outcome: Result<String, String>, expected: &str) {
+    let refusal = outcome.expect_err(expected);
+    assert!(refusal.contains(expected), "{refusal}");
+}
+
+#[test]
+fn a_team_gets_its_own_deleted_volume_back_and_never_that_of_an_earlier_namespace() {
+    let shop = Shop::start("undelete", "size=600m");
+    let cluster = &shop.0;
+    shop.create_claim("db", "local-path");
+    shop.run("db", "echo rows >/data/file");
+
+    // The revert does not wait for the PV's end.
+    cluster.kubectl("-n shop delete pod/db pvc/db --timeout=60s");
+    assert!(shop.team("history pvc/db --revert").expect("reverted").contains("with its files"));
+    shop.create_pod("db");
+    assert_eq!(shop.run("db", "cat /data/file"), "rows");
+
+    shop.delete("db");
+    until(60, "the team sees it", || shop.team("volume list").is_ok_and(|list| list.contains("DELETED PVC")));
+    assert_eq!(cluster.inside(&format!("stat -c %a {}/storage/.deleted", cluster.data().display())), "700");
+    assert_refused(shop.team("volume purge db"), "only an administrator");
+    shop.team("volume undelete db --as old").expect("brought back");
+    shop.create_pod("old");
+    assert_eq!(shop.run("old", "cat /data/file"), "rows");
+
+    // Another team gets the name, and has learnt all that the first one's request would say.
+    let volume = cluster.kubectl("-n shop get pvc old -o jsonpath={.spec.volumeName}");
+    let uid = cluster.kubectl("get namespace shop -o jsonpath={.metadata.uid}");
+    cluster.kubectl("delete namespace shop --timeout=120s");
+    shop.wait_for_deleted(&["old"]);
+    shop.create_namespace();
+    let ask = |name: &str, more: &str| {
+        let request = format!(r#"{{"id":"a","action":"Undelete","to":"skiff-node"{more}}}"#);
+        cluster.try_kubectl(&format!(
+            "--as system:serviceaccount:shop:default -n shop create -f - <<'END'
+{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: {name}, annotations: {{volume.skiff.dev/request: '{request}'}}}},
+  spec: {{volumeName: {volume}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}\nEND"
+        ))
+    };
+    assert_refused(ask("named", &format!(r#","namespaceUid":"{uid}""#)), "grant cluster-admin");
+    ask("plain", "").expect("anyone may ask");
+    cluster.wait_for(30, "-n shop pvc/plain", ".metadata.annotations", |all| all.contains("keeps no files"));
+    assert!(!shop.team("volume list").expect("a list").contains("DELETED PVC"));
+    assert_refused(shop.admin("history pvc/old --revert"), "earlier namespace");
+    assert_refused(shop.admin("volume undelete old"), &uid);
+
+    shop.admin(&format!("volume undelete old --namespace-uid {uid}")).expect("brought back");
+    shop.create_pod("old");
+    assert_eq!(shop.run("old", "cat /data/file"), "rows");
+
+    // Once the files are gone, nothing starts empty unasked.
+    cluster.kubectl("-n shop delete pvc plain --timeout=60s");
+    cluster.kubectl("delete namespace shop --timeout=120s");
+    shop.wait_for_deleted(&["old"]);
+    shop.admin("volume purge old").expect("purged");
+    assert_eq!(cluster.inside(&format!("ls -A {}/storage/.deleted", cluster.data().display())), "");
+    assert_refused(shop.admin("history namespace/shop --contents --revert"), "keeps no files");
+    assert_eq!(cluster.kubectl("-n shop get pvc,pods -o name"), "");
+    assert!(
+        shop.admin("history namespace/shop --contents --revert --force")
+            .expect("forced")
+            .contains("empty volume")
+    );
+    assert_eq!(shop.run("old", "ls /data"), "");
+}
+
+#[test]
+fn the_oldest_deleted_volumes_give_way_before_a_write_fails_or_a_pod_is_evicted() {
+    let shop = Shop::start("purge-early", "size=600m,nr_inodes=20000");
+    let cluster = &shop.0;
+    for claim in ["older", "newer"] {
+        shop.create_claim(claim, "local-path");
+        shop.run(claim, "busybox dd if=/dev/zero of=/data/file bs=1M count=150");
+        shop.delete(claim);
+    }
+    shop.create_claim("live", "local-path");
+    shop.wait_for_deleted(&["newer", "older"]);
+
+    // A little more than is free, at up to 200 MiB/s.
+    let free = cluster.inside(&format!("df --output=avail -m {} | tail -n 1", cluster.data().display()));
+    let pieces = free.trim().parse::<u64>().expect("a number") / 10 + 1;
+    let piece = "busybox dd if=/dev/zero of=/data/$n bs=1M count=10; busybox usleep 50000";
+    shop.run("live", &format!("set -e; for n in $(busybox seq {pieces}); do {piece}; done"));
+    shop.wait_for_event("DeletedVolumePurged", "shop/older early");
+    shop.wait_for_deleted(&["newer"]);
+
+    let free = cluster.inside(&format!("df --output=iavail {} | tail -n 1", cluster.data().display()));
+    let files = free.trim().parse::<u64>().expect("a number") - 1500;
+    shop.run("live", &format!("cd /data; busybox seq -w {files} | busybox xargs busybox touch"));
+    shop.wait_for_event("DeletedVolumePurged", "low on inodes");
+    shop.wait_for_deleted(&[]);
+    assert_eq!(cluster.kubectl("get events -A --field-selector reason=EvictionThresholdMet -o name"), "");
+    assert_eq!(cluster.kubectl("-n shop get pod live -o jsonpath={.status.phase}"), "Running");
+}
+
+#[test]
+fn a_pattern_chooses_the_path_but_never_that_of_other_files() {
+    let shop = Shop::start("path-pattern", "size=600m");
+    let cluster = &shop.0;
+    let base = cluster.state().join("disk").display().to_string();
+    cluster.apply(&format!(
+        "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: named}}, provisioner: rancher.io/local-path,
+           volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {base}, pathPattern: '{{{{ .PVC.Namespace }}}}/data/'}}}}"
+    ));
+    shop.create_claim("db", "named");
+    shop.run("db", "echo rows >/data/file");
+    assert_eq!(cluster.kubectl("get pv -o jsonpath={..local.path}"), format!("{base}/shop/data"));
+    cluster.wait_for(60, "-n shop pvc/db", ".metadata.annotations", |all| all.contains("usedBytes"));
+
+    // Neither its pod nor its deletion reaches the first one's files.
+    shop.create_claim("second", "named");
+    shop.wait_for_event("FailedMount", "overlaps the directory of another volume");
+    shop.delete("second");
+    assert_eq!(cluster.inside(&format!("cat {base}/shop/data/file")), "rows");
+
+    shop.delete("db");
+    shop.wait_for_deleted(&["db"]);
+    cluster.inside(&format!("test ! -e {base}/shop/data"));
+    shop.admin("volume undelete db").expect("brought back");
+    assert_eq!(cluster.inside(&format!("cat {base}/shop/data/file")), "rows");
+    shop.create_pod("db");
+    assert_eq!(shop.run("db", "cat /data/file"), "rows");
+}

@@ -104,8 +104,8 @@ async fn find(
     match reply.found.filter(|found| may_have(&found.volume, namespace, &owner.namespace_uid, request)) {
         Some(found) => Ok((found, owner)),
         None => bail!(
-            "node {node} keeps no files of volume {} for this namespace. They were purged, or are those of an earlier namespace \
-             {namespace}, which only an administrator gets, with `skiff volume undelete --namespace-uid`",
+            "node {node} keeps no files of volume {} for this namespace. They were purged, or never deleted, or are those of an \
+             earlier namespace {namespace}, which only an administrator gets, with `skiff volume undelete --namespace-uid`",
             request.deleted.as_deref().unwrap_or(volume)
         ),
     }

@@ -265,6 +265,10 @@ impl Provisioner {
                 if let Some(note) = class.as_deref().and_then(plan::ignored_parameters) {
                     report(EventType::Warning, "IgnoredParameters", note);
                 }
+                if class.zip(node).is_some_and(|(class, node)| plan::ignores_pattern(&class, &node)) {
+                    let note = "pathPattern has no effect on a node with Skiff 0.5".to_owned();
+                    report(EventType::Warning, "IgnoredParameters", note);
+                }
                 let note = format!("Successfully provisioned volume {name}");
                 report(EventType::Normal, "ProvisioningSucceeded", note);
             }

@@ -114,6 +114,7 @@ pub(super) fn claim_step(
     }
 
     let pattern_path = match pattern_path(claim, class) {
+        Ok(_) if ignores_pattern(class, node) => None,
         Ok(path) => path,
         Err(error) => return ClaimStep::RefusePattern(error),
     };
@@ -127,6 +128,14 @@ pub(super) fn claim_step(
         .get_or_insert_default()
         .extend(pattern_path.map(|path| (PATTERN_PATH.to_owned(), path)));
     ClaimStep::Provision(Box::new(volume))
+}
+
+/// For 0.5: its kubelet would mount whatever is at the path of a pattern, even another volume's files.
+pub(super) fn ignores_pattern(class: &StorageClass, node: &Node) -> bool {
+    let has_pattern =
+        class.parameters.as_ref().is_some_and(|parameters| parameters.contains_key(path_pattern::PARAMETER));
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    has_pattern && info.is_some_and(|info| info.kubelet_version.contains("+skiff-0.5."))
 }
 
 /// The name of the directory of a PVC whose class has no pattern.

@@ -127,6 +127,14 @@ fn a_pattern_chooses_the_path_below_the_base_directory() {
         json!(["/d/pvc-7_default_data", null])
     );
     assert_eq!(place("../{{ .PVName }}"), Value::Null);
+
+    let mut class = super::default_class();
+    class.parameters = Some(parsed(json!({"pathPattern": "shared"})));
+    let mut old = node.clone();
+    old.status = Some(parsed(json!({"nodeInfo": {"kubeletVersion": "v1.37.1+skiff-0.5.0"}})));
+    let step = plan::claim_step(&claim(&json!({}), &json!({})), Some(&class), None, Some(&old));
+    let ClaimStep::Provision(volume) = step else { panic!("a volume") };
+    assert_eq!(json!(volume)["spec"]["local"]["path"], "/d/pvc-7_default_data", "its kubelet checks no path");
 }
 
 #[test]

@@ -22,6 +22,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use offload::{IoMutex, Mutex, PathExt};
 use pod_rules::deleted_volumes::DeletedVolume;
 use pod_rules::local_path;
+use pod_rules::path_pattern::PATTERN_PATH;
 use pod_rules::volume_record::{Owner, Sibling};
 use pod_rules::volume_usage::DiskName;
 use pod_rules::volumes;
@@ -134,14 +135,18 @@ fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<Strin
 }
 
 /// The base directory that keeps `directory`. A rename cannot leave a mount.
-fn choose_base<'a>(volume: &'a PersistentVolume, directory: &'a Path) -> io::Result<&'a Path> {
+fn choose_base(volume: &PersistentVolume, directory: &Path) -> io::Result<PathBuf> {
     let parent = directory.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    let pattern = local_path::path(volume).and_then(|path| PatternPath::of(volume, Path::new(path)));
-    let Some(pattern) = pattern.filter(|pattern| parent.starts_with(pattern.base)) else { return Ok(parent) };
+
+    // It may be a copy beside the path of a pattern, and the PV may have left that since.
+    let chosen_name =
+        volumes::annotation(&volume.metadata, PATTERN_PATH).and_then(|path| path.rsplit('/').next());
+    let chosen = parent.join(chosen_name.unwrap_or_default());
+    let Some(pattern) = PatternPath::of(volume, &chosen) else { return Ok(parent.to_owned()) };
 
     let is_same_mount =
         host::mount::mount_containing(parent)?.at == host::mount::mount_containing(pattern.base)?.at;
-    Ok(if is_same_mount { pattern.base } else { parent })
+    Ok(if is_same_mount { pattern.base } else { parent }.to_owned())
 }
 
 impl DeletedVolumes {
@@ -180,7 +185,7 @@ impl DeletedVolumes {
             return Ok(());
         }
 
-        let base = choose_base(volume, directory)?;
+        let base = &choose_base(volume, directory)?;
         let has_pattern = !is_copy && PatternPath::of(volume, directory).is_some();
         let relative = directory.strip_prefix(base).map_err(io::Error::other)?.to_string_lossy();
         let described = describe(volume, is_copy, has_pattern.then(|| relative.into_owned()));

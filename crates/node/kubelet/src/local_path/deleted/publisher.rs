@@ -1,5 +1,6 @@
 //! Lists the deleted volumes in an annotation of the Node, and takes the requests to purge them from there.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,13 +35,14 @@ impl DeletedVolumes {
         }
 
         let nodes = Api::<Node>::all(self.context.client.clone());
+        let mut taken = BTreeSet::new();
         loop {
             changes.mark_unchanged();
             node_changes.mark_unchanged();
             if let Some(node) = own_node.get(&ObjectKey::new("", &name)) {
-                self.take_requests(&node);
+                self.take_requests(&node, &mut taken);
 
-                let annotations = self.changed_annotations(&node);
+                let annotations = self.changed_annotations(&node, &taken);
                 let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
                 if !annotations.is_empty()
                     && let Err(error) = nodes.merge(&name, patch).await
@@ -60,19 +62,22 @@ impl DeletedVolumes {
         }
     }
 
-    fn take_requests(&self, node: &Node) {
+    /// `taken` has the requests whose volume was found.
+    fn take_requests(&self, node: &Node, taken: &mut BTreeSet<String>) {
+        taken.retain(|id| purge_requests(node).any(|requested| requested == id));
         for id in purge_requests(node) {
-            let is_intact = |stage: Stage| stage == Stage::Intact;
-            if self.state.lock().kept.get(id).is_some_and(|kept| is_intact(kept.stage)) {
+            let stage = self.state.lock().kept.get(id).map(|kept| kept.stage);
+            taken.extend(stage.map(|_| id.to_owned()));
+            if stage == Some(Stage::Intact) {
                 self.update(|state| {
-                    let kept = state.kept.get_mut(id).filter(|kept| is_intact(kept.stage));
+                    let kept = state.kept.get_mut(id).filter(|kept| kept.stage == Stage::Intact);
                     kept.map(|kept| kept.stage = Stage::Unwanted)
                 });
             }
         }
     }
 
-    fn changed_annotations(&self, node: &Node) -> Map<String, Value> {
+    fn changed_annotations(&self, node: &Node, taken: &BTreeSet<String>) -> Map<String, Value> {
         let state = self.state.lock();
         let mut listed = Vec::from_iter(state.kept.values().filter(|kept| kept.stage != Stage::Condemned));
         listed.stable_sort_by_key(|kept| std::cmp::Reverse(kept.record.sequence));
@@ -83,11 +88,11 @@ impl DeletedVolumes {
             annotations.insert(DELETED.to_owned(), report.into());
         }
 
-        // The removal of a request says that the files are gone.
-        if state.bases.values().all(|base| base.device.is_some()) {
-            let done = purge_requests(node).filter(|id| !state.kept.contains_key(*id));
-            annotations.extend(done.map(|id| (format!("{PURGE}{id}"), Value::Null)));
-        }
+        // The removal of a request says that the files are gone. An unknown ID may be in a directory that has not been read.
+        let are_all_read = state.bases.values().all(|base| base.device.is_some());
+        let done = purge_requests(node)
+            .filter(|id| !state.kept.contains_key(*id) && (are_all_read || taken.contains(*id)));
+        annotations.extend(done.map(|id| (format!("{PURGE}{id}"), Value::Null)));
         annotations
     }
 }

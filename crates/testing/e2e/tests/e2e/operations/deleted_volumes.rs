@@ -193,6 +193,56 @@ fn the_oldest_deleted_volumes_give_way_before_a_write_fails_or_a_pod_is_evicted(
 }
 
 #[test]
+fn a_volume_that_fills_its_disk_can_be_deleted() {
+    let shop = Shop::start("purge-full", "size=600m");
+    let disk = shop.0.state().join("disk").display().to_string();
+    shop.0.inside(&format!("mkdir {disk} && mount -t tmpfs -o size=8m disk {disk}"));
+    shop.0.apply(&format!(
+        "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: small}}, provisioner: rancher.io/local-path,
+           volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {disk}}}}}"
+    ));
+    shop.create_claim("db", "small");
+    shop.run("db", "! busybox dd if=/dev/zero of=/data/file bs=1M count=9");
+
+    shop.delete("db");
+
+    shop.wait_for_event("DeletedVolumePurged", "because its disk is full");
+    assert_eq!(shop.0.inside(&format!("find {disk} -name file")), "");
+}
+
+#[test]
+fn files_return_to_the_pvcs_of_a_stateful_set_and_to_a_pv_that_exists_again() {
+    let shop = Shop::start("undelete-set", "size=600m");
+    let cluster = &shop.0;
+    cluster.apply(
+        "{apiVersion: apps/v1, kind: StatefulSet, metadata: {name: db, namespace: shop}, spec: {selector: {matchLabels: {app: db}},
+          persistentVolumeClaimRetentionPolicy: {whenDeleted: Delete},
+          volumeClaimTemplates: [{metadata: {name: v}, spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}],
+          template: {metadata: {labels: {app: db}}, spec: {terminationGracePeriodSeconds: 0, containers: [{name: c,
+            image: 'skiff.local/busybox:1.35', command: [sleep, '5004'], volumeMounts: [{name: v, mountPath: /data}]}]}}}}",
+    );
+    shop.run("db-0", "echo rows >/data/file");
+    cluster.wait_for(60, "-n shop pvc/v-db-0", ".metadata.ownerReferences", |owners| {
+        owners.contains("StatefulSet")
+    });
+
+    cluster.kubectl("delete namespace shop --timeout=120s");
+    shop.admin("history namespace/shop --contents --revert").expect("reverted");
+    assert_eq!(shop.run("db-0", "cat /data/file"), "rows");
+
+    // As after the restore of a snapshot, the objects are back without the directory.
+    let volume = cluster.kubectl("-n shop get pvc v-db-0 -o jsonpath={.spec.volumeName}");
+    cluster.kubectl("-n shop delete statefulset db");
+    cluster.kubectl(&format!("wait --for delete pv/{volume} --timeout=60s"));
+    shop.admin(&format!("history pv/{volume} --revert")).expect("reverted");
+    shop.create_claim("v-db-0", &format!("local-path, volumeName: {volume}"));
+    cluster.wait_for(60, "-n shop pvc/v-db-0", ".status.conditions", |all| all.contains("DirectoryMissing"));
+
+    shop.admin("volume undelete v-db-0").expect("brought back");
+    assert_eq!(shop.run("v-db-0", "cat /data/file"), "rows");
+}
+
+#[test]
 fn a_pattern_chooses_the_path_but_never_that_of_other_files() {
     let shop = Shop::start("path-pattern", "size=600m");
     let cluster = &shop.0;

@@ -1,6 +1,6 @@
 //! Volumes that change their node, and what a team may do with its own.
 
-use super::{AGENT, DIRECTORY, PAGE, REPOSITORY, SERVER, network};
+use super::{AGENT, COUNTER, DIRECTORY, PAGE, REPOSITORY, SERVER, claim, deployment, network};
 use crate::setup::procedures::{Host, follow};
 use crate::setup::tutorial::assert_shows;
 
@@ -61,10 +61,52 @@ fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
     server.wait_for("skiff volume list db -n shop", "kept copy: agent-1:");
     server.wait_for_counter("server-1");
 
-    // Deleting the PVC leaves nothing on either node.
+    // After the PVC's deletion, the volume and both of its earlier copies are only kept as deleted ones.
     server.run("skiff kubectl delete -n shop deployment/db pvc/db");
     server.wait_for("skiff kubectl get pv", "No resources found");
     assert_eq!(server.directories() + &agent.directories(), "");
+    server.wait_for("skiff volume list | grep -c 'an earlier copy'", "2");
+
+    server.volume("undelete db");
+    server.create(&[deployment("db", COUNTER)]);
+    server.wait_for_counter("server-1");
+    let copy = server.run("skiff volume list | awk '/agent-1.*an earlier copy/ { print $(NF - 3) }'");
+    server.volume(&format!("undelete db --id {copy} --as copy"));
+    assert_eq!(agent.describe_odd_files("/var/lib/skiff/storage/*_shop_copy"), odd_files);
+}
+
+#[test]
+fn the_path_of_a_pattern_is_backed_up_restored_and_moved_only_for_its_own_volume() {
+    let network = network("volume-pattern");
+    let [server, agent] = &[SERVER, AGENT].map(|(name, address)| Host::start(&network, name, address));
+    server.equip(&["busybox"]);
+    agent.equip(&["busybox"]);
+    server.install_server(REPOSITORY);
+    server.create(&[
+        "{apiVersion: storage.k8s.io/v1, kind: StorageClass, provisioner: rancher.io/local-path,
+        metadata: {name: named, annotations: {storageclass.kubernetes.io/is-default-class: 'true'}},
+        volumeBindingMode: WaitForFirstConsumer, parameters: {pathPattern: all/data}}"
+            .to_owned(),
+    ]);
+    server.run("skiff kubectl delete storageclass local-path");
+    server.start_counter();
+
+    server.create(&[claim("second"), deployment("second", COUNTER)]);
+    server.wait_for("skiff kubectl get events -n shop", "overlaps the directory of another volume");
+    server.assert_refused("backup second", "overlaps the directory of another volume");
+    server.run("skiff kubectl delete -n shop deployment/second pvc/second");
+
+    server.volume("backup db");
+    server.volume("restore db");
+    server.wait_for_counter("server-1");
+    server.run("test -s /var/lib/skiff/storage/all/data/log");
+
+    agent.join(server);
+    server.volume("move db --to agent-1");
+    server.wait_for_counter("agent-1");
+    assert_eq!(agent.directories(), "shop_db");
+    server
+        .run("test ! -e /var/lib/skiff/storage/all/data; test -s /var/lib/skiff/storage/.deleted/*/data/log");
 }
 
 #[test]

@@ -97,8 +97,7 @@ impl Kubelet {
         let groups = config.pod_cgroup_names();
         let pauser =
             PodPauser::new(context.clone(), runtime.clone(), groups.clone(), config.data_dir.clone(), None);
-        let limits =
-            Limits { thresholds: config.pressure.thresholds.clone(), image_gc_percent: config.images.high };
+        let limits = Limits { thresholds: config.pressure.thresholds.clone() };
 
         Self {
             deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),

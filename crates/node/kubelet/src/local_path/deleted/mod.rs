@@ -251,7 +251,7 @@ impl DeletedVolumes {
         };
 
         let disk = host::system::disk(base)?;
-        Ok(self.limits.evaluate(&disk, roles, self.state.lock().bytes_on(device)))
+        Ok(self.limits.evaluate(&disk, roles))
     }
 
     /// Brings the state up to date with a base directory, whose disk may have come or gone.

@@ -16,8 +16,6 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Limits {
     pub thresholds: Vec<Threshold>,
-    /// `imageGCHighThresholdPercent`
-    pub image_gc_percent: u8,
 }
 
 /// What else a disk holds.
@@ -61,8 +59,8 @@ impl Limits {
         levels.max().unwrap_or(0)
     }
 
-    /// `kept_bytes` is what the disk's deleted volumes hold.
-    pub(super) fn evaluate(&self, disk: &Disk, roles: Roles, kept_bytes: u64) -> Verdict {
+    /// The collection of unused images sets in earlier, and does not count: unlike these files, they can be pulled again.
+    pub(super) fn evaluate(&self, disk: &Disk, roles: Roles) -> Verdict {
         let bytes = disk.total.saturating_sub(disk.reserved);
         let mut interval = MAX_INTERVAL;
         for (resource, capacity, available) in
@@ -78,15 +76,6 @@ impl Limits {
             let Some(spare) = available.checked_sub(floor) else { return Verdict::Low(resource) };
             interval = interval.min(Duration::from_millis(spare / (FASTEST_WRITER.of(resource) / 1000)));
         }
-
-        // On a disk that is as full without them, a purge would save no image.
-        if roles.is_image_fs && self.image_gc_percent < 100 {
-            let level =
-                bytes / 100 * u64::from(100 - self.image_gc_percent) + margin(Resource::Bytes, bytes) / 5;
-            if disk.available < level && disk.available.saturating_add(kept_bytes) >= level {
-                return Verdict::Low(Resource::Bytes);
-            }
-        }
         Verdict::EnoughFor(interval.max(MIN_INTERVAL))
     }
 }
@@ -99,24 +88,23 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     #[test]
-    fn a_disk_is_low_before_the_kubelet_would_act_or_a_write_would_fail() {
+    fn a_disk_is_low_before_pods_would_be_evicted_or_a_write_would_fail() {
         let settings =
             EvictionSettings::new(&EvictionFields { is_in_agent: true, ..EvictionFields::default() });
-        let limits = Limits { thresholds: settings.expect("valid").thresholds, image_gc_percent: 85 };
+        let limits = Limits { thresholds: settings.expect("valid").thresholds };
         let (system, other) = (Roles { is_node_fs: true, is_image_fs: true }, Roles::default());
         let enough = |seconds| Verdict::EnoughFor(Duration::from_secs(seconds));
 
-        // The free GiB of 100, the free inodes of 100 million, and the GiB that are kept.
-        for (roles, free, inodes_free, kept, expected) in [
-            (system, 50, 50_000_000, 10, enough(10)),
-            (system, 8, 50_000_000, 1, Verdict::Low(Resource::Bytes)),
-            (system, 50, 5_050_000, 1, Verdict::Low(Resource::Inodes)),
-            (system, 14, 50_000_000, 10, Verdict::Low(Resource::Bytes)),
-            (system, 14, 50_000_000, 1, enough(5)),
-            (other, 8, 5_050_000, 10, enough(4)),
-            (other, 4, 50_000_000, 10, Verdict::EnoughFor(MIN_INTERVAL)),
-            (other, 3, 50_000_000, 10, Verdict::Low(Resource::Bytes)),
-            (other, 50, 1000, 10, Verdict::Low(Resource::Inodes)),
+        // The free GiB of 100, and the free inodes of 100 million.
+        for (roles, free, inodes_free, expected) in [
+            (system, 50, 50_000_000, enough(10)),
+            (system, 8, 50_000_000, Verdict::Low(Resource::Bytes)),
+            (system, 50, 5_050_000, Verdict::Low(Resource::Inodes)),
+            (system, 14, 50_000_000, enough(5)),
+            (other, 8, 5_050_000, enough(4)),
+            (other, 4, 50_000_000, Verdict::EnoughFor(MIN_INTERVAL)),
+            (other, 3, 50_000_000, Verdict::Low(Resource::Bytes)),
+            (other, 50, 1000, Verdict::Low(Resource::Inodes)),
         ] {
             let disk = Disk {
                 total: 150 * GIB,
@@ -125,11 +113,7 @@ mod tests {
                 inodes: 100_000_000,
                 inodes_free,
             };
-            assert_eq!(
-                limits.evaluate(&disk, roles, kept * GIB),
-                expected,
-                "{roles:?} {free} {inodes_free} {kept}"
-            );
+            assert_eq!(limits.evaluate(&disk, roles), expected, "{roles:?} {free} {inodes_free}");
         }
     }
 }

@@ -115,7 +115,7 @@ async fn a_low_disk_loses_the_oldest_first() {
         grace: None,
         reclaim: Amount::Units(0),
     };
-    let limits = Limits { thresholds: vec![always], image_gc_percent: 100 };
+    let limits = Limits { thresholds: vec![always] };
 
     let volumes = start(data.path(), 2027, limits);
     for name in ["pvc-3", "pvc-1", "pvc-2"] {

@@ -49,6 +49,7 @@ pub fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Optio
         }
         Loss::DirectoryMissing => {
             "Bring the data back: mount its disk, or restore it beside that path and rename it, since the pod starts once the path exists. \
+             If `skiff volume list` shows it as deleted, run `skiff volume undelete`. \
              Only if the data is lost for good, accept an empty volume."
         }
         Loss::FilesMissing => {

@@ -723,7 +723,7 @@ says: |
   Pod default/db is not running.
     PersistentVolumeClaim data: lacks its data
       “its path is gone”
-      -> Bring the data back: mount its disk, or restore it beside that path and rename it, since the pod starts once the path exists. Only if the data is lost for good, accept an empty volume: kubectl annotate pvc data skiff.dev/accept-empty-volume=2026-01-01T00:00:00Z --overwrite -n default
+      -> Bring the data back: mount its disk, or restore it beside that path and rename it, since the pod starts once the path exists. If `skiff volume list` shows it as deleted, run `skiff volume undelete`. Only if the data is lost for good, accept an empty volume: kubectl annotate pvc data skiff.dev/accept-empty-volume=2026-01-01T00:00:00Z --overwrite -n default
 ---
 # The pod that waited has been deleted, and the directory may be back.
 objects:

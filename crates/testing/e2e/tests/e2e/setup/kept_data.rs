@@ -44,7 +44,8 @@ fn an_uninstalled_cluster_comes_back_with_its_volumes() {
     server.wait_for("skiff kubectl exec db -- sh -c 'echo only-copy >/data/rows' && echo written", "written");
 
     // Without its snapshot, the store is the only copy of the objects.
-    server.run("skiff snapshot save; mv /etc/skiff/passphrase /etc/skiff/away");
+    server.run("skiff snapshot save --dir /var/lib/skiff/server/snapshots");
+    server.run("mv /etc/skiff/passphrase /etc/skiff/away");
     let refusal = server.try_run("skiff uninstall").expect_err("no passphrase");
     assert_shows(&refusal, "nothing was deleted…--no-snapshot");
     server.run("mv /etc/skiff/away /etc/skiff/passphrase");

@@ -323,6 +323,7 @@ fn node_annotations_do_not_move_or_remove_volumes(cluster: &Cluster, shop: &Shop
         annotate("purge.local-path.skiff.dev/b2c4d5f6g7=wanted").expect_err("only administrators purge");
     assert!(refusal.contains("grant cluster-admin"), "{refusal}");
 
-    annotate(&format!("remove.local-path.skiff.dev/{}=wanted", shop.volume)).expect("an ordinary annotation");
-    cluster.wait_for(30, "node/skiff-node", ".metadata.annotations", |all| !all.contains(&shop.volume));
+    let request = format!("remove.local-path.skiff.dev/{}", shop.volume);
+    annotate(&format!("{request}=wanted")).expect("an ordinary annotation");
+    cluster.wait_for(30, "node/skiff-node", ".metadata.annotations", |all| !all.contains(&request));
 }

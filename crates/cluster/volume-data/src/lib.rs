@@ -10,6 +10,7 @@ extern crate printing;
 pub mod command;
 pub mod controller;
 pub mod node;
+mod node_reports;
 pub mod options;
 mod protocol;
 mod repository;

@@ -37,6 +37,9 @@ pub const CONNECTION_BYTES: u32 = 8 * STREAM_BYTES;
 pub const FRAME_BYTES: u32 = 256 << 10;
 /// The limit on an order and on a reply.
 pub const MAX_MESSAGE_BYTES: usize = 16 << 10;
+/// Why a volume is neither backed up nor moved.
+pub const FILES_MISSING: &str = "the volume's directory is another one than before, and lacks its files; a copy may have been \
+    interrupted. Bring the data back, or start its pod and follow `skiff why`";
 /// The limit on an error's text, which ends up in annotations and events.
 const MAX_ERROR_CHARACTERS: usize = 900;
 
@@ -47,6 +50,9 @@ pub struct Order {
     /// The ID of the operation in the PV's record.
     pub operation: String,
     pub step: Step,
+    /// The birth time that the PVC has recorded for the directory that is read.
+    #[serde(default)]
+    pub born: Option<Timestamp>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -106,6 +112,8 @@ pub struct Reply {
     /// Whether a directory was set aside.
     pub has_kept: bool,
     pub found: Option<Found>,
+    /// The birth time of the directory that has become the volume.
+    pub born: Option<Timestamp>,
 }
 
 /// Where a local-path PV says that its files are.

@@ -23,6 +23,7 @@ use crate::keyed_lock::KeyedLock;
 pub use crate::local_path::Pause;
 use crate::local_path::{self, DeletedVolumes, PodPauser, quota};
 use crate::paths::Paths;
+pub use crate::volumes::replaced_directory::{birth_record, birth_time, lacks_files, recorded_birth};
 
 /// The kubelet's endpoint, which takes a POST.
 pub const SESSION_PATH: &str = "volume-sessions";

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 
 use super::list::print_table;
 use super::request::{POLL_INTERVAL, Requester};
+use crate::node_reports;
 use crate::protocol::describe_bytes;
 
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -60,7 +61,7 @@ impl Listing {
 
         let reports: Vec<Report> =
             match unless_forbidden(Api::<Node>::all(context.client.clone()).list(&all).await)? {
-                Some(nodes) => nodes.items.iter().map(Report::of_node).collect(),
+                Some(nodes) => node_reports::without_duplicates(&Vec::from_iter(&nodes.items)),
                 None => namespaces.iter().map(|namespace| Report::of(&namespace.metadata)).collect(),
             };
         let identify = |Namespace { metadata, .. }| {
@@ -133,6 +134,11 @@ impl Listing {
 
         match of_claim.filter(is_wanted).collect::<Vec<_>>()[..] {
             [only] => Ok(only),
+            [] if self.omitted > 0 => bail!(
+                "no node lists such a deleted volume of PVC {namespace}/{claim}, but {} older ones are kept and not listed; \
+                 `skiff history pvc/{claim} -n {namespace} --revert` still finds them",
+                self.omitted
+            ),
             [] => bail!(
                 "no node keeps such a deleted volume of PVC {namespace}/{claim}; see `skiff volume list`"
             ),
@@ -225,13 +231,23 @@ pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&
             let is_listed = Report::of_node(&current).volumes.iter().any(|volume| volume.id == *id);
             ensure!(!is_listed, "the request was withdrawn, and node {node} still keeps the files");
             println!("purged the deleted volume {id} of PVC {namespace}/{claim} on node {node}");
+
+            let is_another = |volume: &&DeletedVolume| {
+                volume.namespace == namespace && volume.claim == claim && volume.id != *id
+            };
+            for other in listing.volumes.iter().filter(is_another) {
+                let (node, id) = (escape(&other.node), escape(&other.id));
+                eprintln!(
+                    "Note: node {node} keeps other files of this PVC; to purge them too, pass --id {id}."
+                );
+            }
             return Ok(());
         }
 
         ensure!(is_ready(&current), "node {node} is not ready, and purges the files when it is back");
         ensure!(
             Instant::now() < deadline,
-            "node {node} has not finished the purge yet, and goes on; see its events"
+            "node {node} has not finished the purge yet, and goes on; see its events, and whether its disks are mounted"
         );
         let waited = context.shutdown.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
         waited.with_context(|| format!("node {node} goes on with the purge"))?;

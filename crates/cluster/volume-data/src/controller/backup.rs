@@ -46,7 +46,7 @@ impl Job {
         self.record_backups(objects, &earlier).await?;
 
         let operation = self.new_operation(request, Action::Backup, None);
-        let mut session = self.open_session(&objects.place.node, &operation.id).await?;
+        let mut session = self.open_source(objects, &operation.id).await?;
         self.begin(&operation, &objects.place).await?;
 
         self.slot.set_step("backing up");

@@ -12,6 +12,8 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::node_reports;
+
 /// The changes within this time are written together.
 const DELAY: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -67,7 +69,9 @@ pub async fn run(context: &Context, nodes: &Informer<Node>) {
 /// By the name and the UID of their namespace.
 fn volumes_by_namespace(nodes: &Informer<Node>) -> BTreeMap<(String, String), Vec<DeletedVolume>> {
     let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
-    for mut volume in nodes.list().iter().flat_map(|node| Report::of_node(node).volumes) {
+    let nodes = nodes.list();
+    let reports = node_reports::without_duplicates(&Vec::from_iter(nodes.iter().map(AsRef::as_ref)));
+    for mut volume in reports.into_iter().flat_map(|report| report.volumes) {
         // Each write of a Namespace is in its history, so the age changes only once a day. It never promises too much.
         volume.kept_seconds = (volume.kept_seconds / DAY_SECONDS + 1).saturating_mul(DAY_SECONDS);
         by_namespace

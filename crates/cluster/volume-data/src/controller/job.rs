@@ -1,5 +1,6 @@
 //! One job on one volume: begins an operation in the record, runs it, and records its end, or undoes it.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,8 +10,10 @@ use api_client::informer::Informer;
 use api_client::{Api, Context, ObjectKey};
 use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use kubelet::volume_sessions::recorded_birth;
 use pod_rules::local_path::NODE;
 use pod_rules::node_status::is_ready;
+use pod_rules::volume_data::{Loss, reported_loss};
 use pod_rules::volume_record::{Operation, Place, Record};
 use pod_rules::volume_status::{Action, Failure, Outcome};
 use pod_rules::volumes::annotation;
@@ -21,7 +24,7 @@ use super::record::{self, Change};
 use super::session::Session;
 use super::slots::{Slot, Stop};
 use super::{BackupSettings, Config, metrics};
-use crate::protocol::{describe_error, place_of};
+use crate::protocol::{FILES_MISSING, describe_error, place_of};
 use crate::repository::{ClaimRepository, Repository};
 
 const OPERATION_ID_LENGTH: usize = 8;
@@ -229,6 +232,17 @@ impl Job {
     pub async fn open_session(&self, node: &str, operation: &str) -> Result<Session> {
         self.environment.ready_node(node)?;
         Session::open(self.client(), node, &self.volume, operation).await
+    }
+
+    /// A session that reads the volume. Without its files, it would become the latest backup, or pass for complete on another node.
+    pub async fn open_source(&self, objects: &Objects, operation: &str) -> Result<Session> {
+        let Objects { claim, place, .. } = objects;
+        ensure!(reported_loss(claim).is_none_or(|report| report.loss != Loss::FilesMissing), FILES_MISSING);
+
+        // Only a pod has a loss reported, so the node checks too.
+        let mut session = self.open_session(&place.node, operation).await?;
+        session.born = recorded_birth(claim, &place.node, Path::new(&place.path));
+        Ok(session)
     }
 
     /// The repository of a PVC in this volume's namespace, or in an earlier namespace of that name.

@@ -3,15 +3,19 @@
 //! A held PV has a node affinity that no node matches, which every scheduler and kubelet obeys. One write of the PV ends the hold
 //! and names the new copy. Before it, any failure leaves the volume where it was.
 
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_client::{Api, ObjectKey};
 use futures::FutureExt as _;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
-use kube::api::PostParams;
+use kube::api::{Patch, PatchParams, PostParams};
+use kubelet::volume_sessions::birth_record;
 use pod_rules::local_path::{self, NODE, TRACKED_BY, directory_name};
+use pod_rules::volume_data::{self, INITIALIZED};
 use pod_rules::volume_record::{Fate, Leftover, Operation, Place, Record, Sibling};
 use pod_rules::volume_status::{Action, Outcome, Request};
 use pod_rules::volumes::{self, SELECTED_NODE};
@@ -267,7 +271,7 @@ impl Job {
         self.environment
             .ready_node(from)
             .map_err(|error| anyhow!("{error}; if it is lost, use `skiff volume restore --to`"))?;
-        let mut source = self.open_session(from, &operation.id).await?;
+        let mut source = self.open_source(objects, &operation.id).await?;
         let mut session = self.open_session(&target.node, &operation.id).await?;
         self.begin(operation, &objects.place).await?;
 
@@ -385,6 +389,32 @@ impl Job {
             Ok(())
         };
         self.update(&commit).await?;
+
+        // The switch stands. At worst, a pod waits until a user accepts a volume without files.
+        if let Some(born) = activated.born
+            && let Err(error) = self.record_birth(&objects.claim, target, born).await
+        {
+            tracing::warn!(claim = %self.claim, %error, "failed to record the volume's new directory on its PVC");
+        }
         Ok(summary)
+    }
+
+    /// Without this, a copy that rightly has no files would count as an interrupted one.
+    async fn record_birth(
+        &self,
+        claim: &PersistentVolumeClaim,
+        place: &Place,
+        born: Timestamp,
+    ) -> Result<()> {
+        if volume_data::condition(claim, INITIALIZED).is_none() {
+            return Ok(());
+        }
+
+        let record = birth_record(&place.node, Path::new(&place.path), born);
+        let patch = json!({"metadata": {"uid": claim.metadata.uid}, "status": {"conditions": [record]}});
+        Api::<PersistentVolumeClaim>::namespaced(self.client().clone(), &self.claim.namespace)
+            .patch_status(&self.claim.name, &PatchParams::default(), &Patch::Strategic(patch))
+            .await?;
+        Ok(())
     }
 }

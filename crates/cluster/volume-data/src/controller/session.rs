@@ -14,6 +14,7 @@ use http_body_util::BodyExt as _;
 use http_connection::Body;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use jiff::Timestamp;
 use kubelet::volume_sessions::{SESSION_PATH, SESSION_PROTOCOL};
 use offload::Mutex;
 use small_code::SpawnBoxedInSet as _;
@@ -53,6 +54,8 @@ pub struct Session {
     node: String,
     volume: String,
     operation: String,
+    /// See [`Order::born`].
+    pub born: Option<Timestamp>,
     shared: Arc<Shared>,
     orders: mpsc::Sender<Vec<u8>>,
     replies: mpsc::Receiver<Reply>,
@@ -103,7 +106,17 @@ impl Session {
         });
 
         let [node, volume, operation] = [node, volume, operation].map(str::to_owned);
-        Ok(Session { node, volume, operation, shared, orders, replies, closed, _connection: connection })
+        Ok(Session {
+            node,
+            volume,
+            operation,
+            born: None,
+            shared,
+            orders,
+            replies,
+            closed,
+            _connection: connection,
+        })
     }
 
     pub async fn call(&mut self, step: Step) -> Result<Reply> {
@@ -136,6 +149,7 @@ impl Session {
             volume: self.volume.clone(),
             operation: self.operation.clone(),
             step,
+            born: self.born,
         })?;
         *self.shared.grant.lock() = grant;
 

@@ -175,7 +175,7 @@ fn plan_undeleted_volume(
     ensure!(
         volumes::class_of_claim(claim) == deleted.class
             && volumes::requested_size(claim) >= Quantity::parse(&deleted.capacity).ok(),
-        "the PVC must have the deleted volume's StorageClass {:?}, and request at least its {}",
+        "the PVC must have the deleted volume's StorageClass {:?}, and request at least its {}; `skiff volume undelete` creates such a PVC",
         deleted.class,
         deleted.capacity
     );

@@ -14,8 +14,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::Api;
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kubelet::volume_sessions::{NodeVolumes, SessionHandler};
+use kubelet::volume_sessions::{NodeVolumes, SessionHandler, birth_time, lacks_files};
 use offload::PathExt;
 use pod_rules::volume_record::{Fate, Leftover, Operation, Record, Sibling};
 use pod_rules::volume_status::Action;
@@ -24,7 +25,9 @@ use tokio::time::Instant;
 use transport::stream::Stream;
 
 use self::link::Link;
-use crate::protocol::{Found, Order, Reply, Step, blocking, describe_bytes, describe_error, place_of};
+use crate::protocol::{
+    FILES_MISSING, Found, Order, Reply, Step, blocking, describe_bytes, describe_error, place_of,
+};
 use crate::restic::{ResticSources, Side};
 
 /// How long the kubelet may take to release a volume once its pods are gone from the API.
@@ -105,7 +108,7 @@ impl Session {
         }
     }
 
-    async fn carry_out(&mut self, Order { volume, operation, step }: Order) -> Result<Reply> {
+    async fn carry_out(&mut self, Order { volume, operation, step, born }: Order) -> Result<Reply> {
         if let Step::FindDeleted { id } = &step {
             let found = self.volumes.find_deleted(&volume, id.as_deref());
             let found =
@@ -121,11 +124,11 @@ impl Session {
 
         match step {
             Step::Backup { password, parent, max_pause } => {
-                let path = self.source(&volume, &operation).await?;
+                let path = self.source(&volume, &operation, born).await?;
                 self.back_up(&volume, path, password, parent, max_pause).await
             }
             Step::Measure => {
-                let path = self.source(&volume, &operation).await?;
+                let path = self.source(&volume, &operation, born).await?;
                 let survey = self.blocking(move || Ok(file_tree::survey(&path)?)).await?;
                 Ok(Reply { bytes: survey.bytes, ..Reply::default() })
             }
@@ -133,7 +136,7 @@ impl Session {
                 let path = PathBuf::from(place_of(&volume.object)?.path);
                 self.await_release(&volume, &path).await.map(|()| Reply::default())
             }
-            Step::Send => self.send(self.source(&volume, &operation).await?).await,
+            Step::Send => self.send(self.source(&volume, &operation, born).await?).await,
             Step::Prepare { bytes } => {
                 let incoming = self.incoming(&volume, &operation).await?;
                 self.prepare(volume, incoming, bytes).await
@@ -168,13 +171,16 @@ impl Session {
     }
 
     /// The volume's directory, if that is on this node. One that is missing must never be copied as an empty one.
-    async fn source(&self, volume: &Volume, operation: &str) -> Result<PathBuf> {
+    async fn source(&self, volume: &Volume, operation: &str, born: Option<Timestamp>) -> Result<PathBuf> {
         volume.operation(operation)?;
         let place = place_of(&volume.object)?;
         ensure!(place.node == self.volumes.node_name, "the volume is on node {}", place.node);
 
         self.volumes.check_disk(Path::new(&place.path)).await?;
         self.volumes.check_directory(&volume.object, Path::new(&place.path))?;
+        if let Some(born) = born {
+            ensure!(!lacks_files(Path::new(&place.path), born)?, FILES_MISSING);
+        }
         offload::fs::canonicalize(&place.path)
             .with_context(|| format!("cannot read the volume's directory {}", place.path))
     }
@@ -247,7 +253,7 @@ impl Session {
             } else {
                 volumes.put_in_place(&volume.object, &incoming, &path)?;
             }
-            Ok(Reply { has_kept, ..Reply::default() })
+            Ok(Reply { has_kept, born: birth_time(&path), ..Reply::default() })
         })
         .await
     }

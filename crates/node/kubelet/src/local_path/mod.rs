@@ -146,6 +146,11 @@ pub(crate) fn check_directory(volume: &PersistentVolume, path: &Path) -> io::Res
     PatternPath::of(volume, path).map_or(Ok(()), |pattern| pattern.check())
 }
 
+/// Lets a PersistentVolume whose PVC has used `path` on this node have the directory there, unless another volume has got it since.
+pub(crate) fn record_again(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
+    PatternPath::of(volume, path).map_or(Ok(()), |pattern| pattern.record_again(paths))
+}
+
 /// Whether what is at `path`, which the PersistentVolume has or had, is its own.
 pub(crate) fn owns_directory(volume: &PersistentVolume, path: &Path) -> io::Result<bool> {
     PatternPath::of(volume, path).map_or(Ok(true), |pattern| pattern.is_owned())

@@ -16,6 +16,9 @@ use pod_rules::path_pattern::{self, OWNERS_DIRECTORY};
 use super::directories::{self, all_bases, check_own, create_private, sync_directory};
 use crate::paths::Paths;
 
+/// Held from the check of a path until it is recorded.
+static OCCUPYING: IoMutex<()> = IoMutex::new(());
+
 /// A path that a pattern chose for a PV.
 pub(super) struct PatternPath<'a> {
     volume: &'a PersistentVolume,
@@ -98,6 +101,11 @@ impl<'a> PatternPath<'a> {
 
     /// Fails unless the volume has the path, or could get it.
     pub fn check(&self) -> io::Result<()> {
+        self.check_path(false)
+    }
+
+    /// `has_had_it` lets a directory exist there that no volume has recorded.
+    fn check_path(&self, has_had_it: bool) -> io::Result<()> {
         let path = self.path();
         let refuse = |why: &str| {
             Err(io::Error::other(format!(
@@ -115,7 +123,7 @@ impl<'a> PatternPath<'a> {
         if self.overlapping_records()?.iter().any(|record| record.directory.lstat().is_ok()) {
             return refuse("overlaps the directory of another volume");
         }
-        if path.lstat().is_ok() {
+        if path.lstat().is_ok_and(|found| !(has_had_it && found.is_dir())) {
             return refuse("exists already, and may have another volume's files; move it away");
         }
 
@@ -130,7 +138,6 @@ impl<'a> PatternPath<'a> {
 
     /// Gives the volume the path, and has `create` put its directory there.
     pub fn occupy(&self, paths: &Paths, create: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
-        static OCCUPYING: IoMutex<()> = IoMutex::new(());
         let _occupying = OCCUPYING.lock();
         self.check()?;
 
@@ -145,6 +152,21 @@ impl<'a> PatternPath<'a> {
         offload::fs::create_dir_all_with_mode(parent, 0o700)?;
         create()?;
         parent.ancestors().take_while(|above| above.starts_with(self.base)).try_for_each(sync_directory)
+    }
+
+    /// Records the directory of a volume that is known to have had the path. A copy such as `cp -a old/* new` leaves the records out.
+    pub fn record_again(&self, paths: &Paths) -> io::Result<()> {
+        if self.is_owned()? || !self.path().is_directory() {
+            return Ok(());
+        }
+
+        let _occupying = OCCUPYING.lock();
+        if self.is_owned()? {
+            return Ok(());
+        }
+        self.check_path(true)?;
+        directories::record_base(paths, self.base)?;
+        self.write_record()
     }
 
     fn write_record(&self) -> io::Result<()> {

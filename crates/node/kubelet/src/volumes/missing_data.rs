@@ -21,7 +21,8 @@ use serde_json::{Value, json};
 use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
 use super::replaced_directory::{
-    UsedDirectory, birth_time, is_replaced, is_replaced_and_changing, is_replaced_without_files,
+    UsedDirectory, birth_record, birth_time, describe_place, is_replaced, is_replaced_and_changing,
+    is_replaced_without_files, recorded_birth,
 };
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
@@ -117,27 +118,19 @@ impl VolumeManager {
         Ok(Some(UsedDirectory::ExistedAt(offload::fs::symlink_metadata(link)?.mtime())))
     }
 
-    /// The directory that the PVC has recorded for this node and path. A volume that was moved or restored has none yet.
+    /// The directory that the PVC has recorded for this node and path.
     fn directory_used_for(&self, bound: &BoundVolume<'_>, path: &Path) -> Option<UsedDirectory> {
         let condition = volume_data::condition(&bound.claim, INITIALIZED)?;
         if !is_pinned(bound) || (is_volatile(path) && !is_local_path(&bound.persistent)) {
             return None;
         }
 
-        match (&condition.last_probe_time, &condition.message) {
-            (Some(born), Some(place)) if *place == self.describe_place(path) => {
-                Some(UsedDirectory::BornAt(born.0.as_second()))
-            }
-            (Some(_), _) => None,
+        if condition.last_probe_time.is_none() {
             // Stored data: earlier releases recorded only the first use.
-            (None, _) => {
-                Some(UsedDirectory::ExistedAt(condition.last_transition_time.as_ref()?.0.as_second()))
-            }
+            return Some(UsedDirectory::ExistedAt(condition.last_transition_time.as_ref()?.0.as_second()));
         }
-    }
-
-    fn describe_place(&self, path: &Path) -> String {
-        format!("path {path:?} on node {}", self.projector.node_name)
+        let born = recorded_birth(&bound.claim, &self.projector.node_name, path)?;
+        Some(UsedDirectory::BornAt(born.as_second()))
     }
 
     fn without_disk_marker(&self, pod: &Pod, volume: &Volume) -> PathBuf {
@@ -253,7 +246,7 @@ impl VolumeManager {
                 is_blank.then_some((Loss::DeviceBlank, problem))
             }
             Some(_) if self.lacks_files(bound, path)? => {
-                let place = self.describe_place(path);
+                let place = describe_place(node, path);
                 let problem = format!(
                     "{place} is another directory than before, and has no files; a copy may have been interrupted"
                 );
@@ -386,10 +379,11 @@ impl VolumeManager {
             return None;
         }
 
-        let mut patch =
-            if was_initialized { json!({"type": INITIALIZED}) } else { initialized_condition(now) };
-        patch["lastProbeTime"] = rfc3339(born).into();
-        patch["message"] = self.describe_place(path).into();
+        let mut patch = if was_initialized { json!({}) } else { initialized_condition(now) };
+        let record = birth_record(&self.projector.node_name, path, born);
+        for (field, value) in record.as_object().into_iter().flatten() {
+            patch[field] = value.clone();
+        }
         Some(patch)
     }
 

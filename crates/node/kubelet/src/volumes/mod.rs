@@ -13,7 +13,7 @@ mod mounts;
 mod nested_mounts;
 mod nfs;
 mod pvc;
-mod replaced_directory;
+pub(crate) mod replaced_directory;
 mod runtime_socket;
 mod size_limits;
 mod states;

@@ -18,7 +18,7 @@ use pod_rules::volume_data::{self, INITIALIZED};
 use pod_rules::volumes;
 
 use super::claim_records::ClaimRecord;
-use super::replaced_directory::birth_time;
+use super::replaced_directory::{birth_time, recorded_birth};
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
 use crate::api::with_request_timeout;
 use crate::csi::{self, PublishError};
@@ -187,8 +187,12 @@ impl VolumeManager {
         bound: &BoundVolume<'_>,
         path: &Path,
     ) -> Result<PathBuf, VolumeError> {
-        local_path::check_directory(&bound.persistent, path)
-            .map_err(|error| VolumeError::set_up(bound.name(), error))?;
+        let refused = |error: std::io::Error| VolumeError::set_up(bound.name(), error);
+        if recorded_birth(&bound.claim, &self.projector.node_name, path).is_some() {
+            local_path::record_again(&self.paths, &bound.persistent, path).map_err(refused)?;
+        }
+        local_path::check_directory(&bound.persistent, path).map_err(refused)?;
+
         let found = self.check_data(pod, bound, path).await?;
         let is_size_enforced = pod_rules::local_path::is_size_enforced(&bound.persistent);
         if is_size_enforced {

@@ -8,9 +8,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use api_machinery::clock::rfc3339;
 use jiff::Timestamp;
+use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use offload::PathExt;
 use offload::fs::DirEntry;
+use pod_rules::volume_data::{self, INITIALIZED};
+use serde_json::{Value, json};
 
 /// With more directories than this before the first file, a tree counts as one without files.
 const MAX_DIRECTORIES: usize = 100_000;
@@ -26,11 +30,32 @@ pub(super) enum UsedDirectory {
 }
 
 /// When a directory was created. `None` for anything else, and on a file system that does not keep that time.
-pub(super) fn birth_time(path: &Path) -> Option<Timestamp> {
+pub fn birth_time(path: &Path) -> Option<Timestamp> {
     let metadata = path.stat().ok().filter(offload::fs::Metadata::is_dir)?;
     let second = Timestamp::try_from(metadata.created().ok()?).ok()?.as_second();
     // The API's times have whole seconds.
     Timestamp::from_second(second).ok()
+}
+
+pub(super) fn describe_place(node: &str, path: &Path) -> String {
+    format!("path {path:?} on node {node}")
+}
+
+/// The birth time that a PVC has recorded, if that is of this node and path.
+pub fn recorded_birth(claim: &PersistentVolumeClaim, node: &str, path: &Path) -> Option<Timestamp> {
+    let condition = volume_data::condition(claim, INITIALIZED)?;
+    let born = condition.last_probe_time.as_ref()?.0;
+    (condition.message == Some(describe_place(node, path))).then_some(born)
+}
+
+/// The fields of [`INITIALIZED`] that record a directory.
+pub fn birth_record(node: &str, path: &Path, born: Timestamp) -> Value {
+    json!({"type": INITIALIZED, "lastProbeTime": rfc3339(born), "message": describe_place(node, path)})
+}
+
+/// Whether `path` has no file in it, and is another directory than the one with this birth time.
+pub fn lacks_files(path: &Path, born: Timestamp) -> io::Result<bool> {
+    is_replaced_without_files(path, UsedDirectory::BornAt(born.as_second()))
 }
 
 /// Whether `path` is another directory than the one that was used, and has no file in it.

@@ -10,7 +10,7 @@ mod space;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,6 +39,9 @@ use crate::paths::Paths;
 
 /// For how long after the start a base directory that has not been read may have something to purge.
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an entry may lack its files. Nodes may share a base directory, and one node may know it by two paths, so another may be
+/// about to rename them there.
+const CREATION_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// The deleted volumes of this node. What is not async blocks.
 pub(crate) struct DeletedVolumes {
@@ -59,12 +62,18 @@ struct State {
     bases: BTreeMap<PathBuf, Base>,
     /// By ID.
     kept: BTreeMap<String, Kept>,
+    /// The IDs whose purge has succeeded, until that is published.
+    purged: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Base {
     /// As in the mount table; `None` until it has been read.
     device: Option<String>,
+    /// Whether its disk was not mounted when it was last read.
+    lacks_disk: bool,
+    /// The IDs of the entries without files, and when each was first seen so.
+    unfilled: BTreeMap<String, Instant>,
     /// Held while an entry is created, given back or condemned. It is not held for as long as erasing or measuring takes.
     lock: Arc<IoMutex<()>>,
 }
@@ -119,6 +128,7 @@ fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<Strin
     let spec = volume.spec.clone().unwrap_or_default();
     let claim = spec.claim_ref.unwrap_or_default();
     DeletedVolume {
+        node: volumes::annotation(&volume.metadata, local_path::NODE).unwrap_or_default().to_owned(),
         volume: volume.metadata.name.clone().unwrap_or_default(),
         namespace: claim.namespace.unwrap_or_default(),
         namespace_uid: Owner::of(volume).map(|owner| owner.namespace_uid).unwrap_or_default(),
@@ -262,6 +272,10 @@ impl DeletedVolumes {
         let device =
             if base.is_present() { host::mount::mount_containing(base)?.device } else { String::new() };
 
+        let lacks_disk = self.paths.known_mounts().find_missing(base)?.is_some();
+
+        let earlier = self.state.lock().bases.get(base).map(|base| base.unfilled.clone()).unwrap_or_default();
+        let mut unfilled = BTreeMap::new();
         let mut found = Vec::new();
         for id in &ids {
             if self.state.lock().kept.contains_key(id) {
@@ -271,6 +285,11 @@ impl DeletedVolumes {
             let (record, stage) = if entry.has_data()? {
                 (entry.read_record(), Stage::Intact)
             } else {
+                let since = earlier.get(id).copied().unwrap_or_else(Instant::now);
+                if since.elapsed() < CREATION_TIMEOUT && !entry.is_condemned()? {
+                    unfilled.insert(id.clone(), since);
+                    continue;
+                }
                 (
                     Record::new(0, DeletedVolume { id: id.clone(), ..DeletedVolume::default() }),
                     Stage::Condemned,
@@ -286,7 +305,11 @@ impl DeletedVolumes {
             state.kept.retain(|id, kept| kept.base != base || ids.binary_search(id).is_ok());
             state.kept.values_mut().filter(|kept| kept.base == base).for_each(|kept| kept.is_stuck = false);
             state.kept.extend(found);
-            state.bases.entry(base.to_owned()).or_default().device = Some(device);
+
+            let base = state.bases.entry(base.to_owned()).or_default();
+            base.device = Some(device);
+            base.lacks_disk = lacks_disk;
+            base.unfilled = unfilled;
         });
         Ok(())
     }

@@ -1,6 +1,5 @@
 //! Lists the deleted volumes in an annotation of the Node, and takes the requests to purge them from there.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,14 +34,13 @@ impl DeletedVolumes {
         }
 
         let nodes = Api::<Node>::all(self.context.client.clone());
-        let mut taken = BTreeSet::new();
         loop {
             changes.mark_unchanged();
             node_changes.mark_unchanged();
             if let Some(node) = own_node.get(&ObjectKey::new("", &name)) {
-                self.take_requests(&node, &mut taken);
+                self.take_requests(&node);
 
-                let annotations = self.changed_annotations(&node, &taken);
+                let annotations = self.changed_annotations(&node);
                 let patch = json!({"metadata": {"uid": node.metadata.uid, "annotations": annotations}});
                 if !annotations.is_empty()
                     && let Err(error) = nodes.merge(&name, patch).await
@@ -62,12 +60,10 @@ impl DeletedVolumes {
         }
     }
 
-    /// `taken` has the requests whose volume was found.
-    fn take_requests(&self, node: &Node, taken: &mut BTreeSet<String>) {
-        taken.retain(|id| purge_requests(node).any(|requested| requested == id));
+    fn take_requests(&self, node: &Node) {
+        self.state.lock().purged.retain(|id| purge_requests(node).any(|requested| requested == id));
         for id in purge_requests(node) {
             let stage = self.state.lock().kept.get(id).map(|kept| kept.stage);
-            taken.extend(stage.map(|_| id.to_owned()));
             if stage == Some(Stage::Intact) {
                 self.update(|state| {
                     let kept = state.kept.get_mut(id).filter(|kept| kept.stage == Stage::Intact);
@@ -77,7 +73,7 @@ impl DeletedVolumes {
         }
     }
 
-    fn changed_annotations(&self, node: &Node, taken: &BTreeSet<String>) -> Map<String, Value> {
+    fn changed_annotations(&self, node: &Node) -> Map<String, Value> {
         let state = self.state.lock();
         let mut listed = Vec::from_iter(state.kept.values().filter(|kept| kept.stage != Stage::Condemned));
         listed.stable_sort_by_key(|kept| std::cmp::Reverse(kept.record.sequence));
@@ -88,10 +84,11 @@ impl DeletedVolumes {
             annotations.insert(DELETED.to_owned(), report.into());
         }
 
-        // The removal of a request says that the files are gone. An unknown ID may be in a directory that has not been read.
-        let are_all_read = state.bases.values().all(|base| base.device.is_some());
+        // The removal of a request says that the files are gone. An unknown ID may be in a directory that has not been read,
+        // or on a disk that is not mounted.
+        let are_all_read = state.bases.values().all(|base| base.device.is_some() && !base.lacks_disk);
         let done = purge_requests(node)
-            .filter(|id| !state.kept.contains_key(*id) && (are_all_read || taken.contains(*id)));
+            .filter(|id| !state.kept.contains_key(*id) && (are_all_read || state.purged.contains(*id)));
         annotations.extend(done.map(|id| (format!("{PURGE}{id}"), Value::Null)));
         annotations
     }

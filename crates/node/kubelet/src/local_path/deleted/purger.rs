@@ -218,7 +218,9 @@ impl DeletedVolumes {
                 if let (Cause::Low(Resource::Bytes), Ok(before)) = (cause, free_before) {
                     self.wait_for_release(base, before.available, bytes).await;
                 }
-                self.update(|state| state.kept.remove(&id));
+                self.update(|state| {
+                    state.purged.extend(state.kept.remove(&id).map(|_| id));
+                });
             }
             Err(error) => {
                 let note = format!("Failed to purge the deleted volume {id} in {}: {error}", base.display());
@@ -235,6 +237,13 @@ impl DeletedVolumes {
         let held = lock.lock();
         // It may just have been given back.
         let Some(kept) = self.state.lock().kept.get(id).cloned() else { return Ok(0) };
+        // Its files would only seem to be gone.
+        if !kept.entry().is_there()?
+            && let Some(missing) = self.paths.known_mounts().find_missing(base)?
+        {
+            return Err(io::Error::other(missing));
+        }
+
         kept.entry().condemn()?;
         self.update(|state| state.kept.get_mut(id).map(|kept| kept.stage = Stage::Condemned));
         drop(held);

@@ -2,7 +2,7 @@
 //!
 //! Each has a directory that is named by its ID, with the file `record.json` and the volume as `data`. The record is synced before
 //! the volume is renamed, and the volume is renamed again before its first file is erased. So after a power cut, `data` is complete
-//! wherever it exists, and an entry without it is only to be removed.
+//! wherever it exists, and an entry that stays without it is only to be removed.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -78,11 +78,20 @@ impl Entry {
         self.0.join(DATA)
     }
 
+    pub fn is_there(&self) -> io::Result<bool> {
+        crate::local_path::exists(&self.0)
+    }
+
     pub fn has_data(&self) -> io::Result<bool> {
         match self.data().lstat() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             found => found.map(|_| true),
         }
+    }
+
+    /// Whether a purge has begun.
+    pub fn is_condemned(&self) -> io::Result<bool> {
+        crate::local_path::exists(&self.0.join(ERASING))
     }
 
     /// Files with a damaged record, or one of a later release, are kept as those of an unknown volume.

@@ -269,4 +269,53 @@ fn a_pattern_chooses_the_path_but_never_that_of_other_files() {
     assert_eq!(cluster.inside(&format!("cat {base}/shop/data/file")), "rows");
     shop.create_pod("db");
     assert_eq!(shop.run("db", "cat /data/file"), "rows");
+
+    // This copy leaves the hidden directories out.
+    cluster.kubectl("-n shop delete pod/db --timeout=60s");
+    cluster.inside(&format!("mv {base} {base}.old && mkdir {base} && cp -a {base}.old/* {base}"));
+    shop.create_pod("db");
+    assert_eq!(shop.run("db", "cat /data/file"), "rows");
+}
+
+#[test]
+fn a_purge_waits_for_its_disk_and_spares_what_another_node_is_deleting() {
+    let shop = Shop::start("purge-unmounted", "size=600m");
+    let cluster = &shop.0;
+    let disk = cluster.state().join("disk").display().to_string();
+    cluster.inside(&format!("mkdir {disk} {disk}.away && mount -t tmpfs -o size=100m disk {disk}"));
+    cluster.apply(&format!(
+        "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: shared}}, provisioner: rancher.io/local-path,
+           volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {disk}}}}}"
+    ));
+
+    // Another node has created this entry, and is about to rename a volume into it.
+    let entry = format!("{disk}/.deleted/b2c4d5f6g7");
+    cluster.inside(&format!("mkdir -p {entry}"));
+    for claim in ["first", "second"] {
+        shop.create_claim(claim, "shared");
+        shop.run(claim, "echo rows >/data/file");
+        shop.delete(claim);
+    }
+    shop.wait_for_deleted(&["first", "second"]);
+
+    // That node lists the same volumes.
+    let listed = cluster.kubectl(
+        "get node skiff-node -o jsonpath='{.metadata.annotations.local-path\\.skiff\\.dev/deleted}'",
+    );
+    cluster.apply(&format!(
+        "{{apiVersion: v1, kind: Node, metadata: {{name: another, annotations: {{local-path.skiff.dev/deleted: '{listed}'}}}}}}"
+    ));
+    assert!(shop.admin("volume purge first").expect("purged").contains("on node skiff-node"));
+    cluster.inside(&format!("test -d {entry}"));
+
+    // The request stays until the files are gone.
+    cluster.inside(&format!("mount --bind {disk} {disk}.away && umount {disk}"));
+    let purge = format!(
+        "{} volume purge second -n shop --kubeconfig {}",
+        binary().display(),
+        cluster.kubeconfig().display()
+    );
+    let outcome = cluster.try_inside(&format!("timeout 5 {purge}"));
+    assert!(outcome.is_err(), "{outcome:?}");
+    assert!(cluster.kubectl("get node skiff-node -o yaml").contains("purge.local-path.skiff.dev/"));
 }

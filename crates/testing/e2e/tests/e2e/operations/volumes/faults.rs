@@ -122,3 +122,36 @@ fn a_cancelled_move_leaves_the_volume_where_it_was() {
     server.wait_for_counter("server-1");
     assert_eq!((server.directories().as_str(), agent.directories().as_str()), ("shop_db", ""));
 }
+
+#[test]
+fn a_half_copied_directory_is_not_backed_up_and_a_restored_one_may_be_empty() {
+    let network = network("volume-half-copied");
+    let server = Host::start(&network, SERVER.0, SERVER.1);
+    server.equip(&["busybox"]);
+    server.install_server(REPOSITORY);
+    let idle = "image: 'skiff.local/busybox:1.35', command: [sleep, '5004']";
+    server.create(&[super::claim("db"), super::deployment("db", idle)]);
+    let list = "skiff kubectl exec -n shop deployment/db -- sh -c 'echo \"<$(ls /data)>\"'";
+    server.wait_for(list, "<>");
+
+    // Birth times have whole seconds.
+    server.volume("backup db");
+    server.run("sleep 1");
+    server.volume("restore db");
+    server.wait_for(list, "<>");
+
+    // No pod notices this.
+    server.run(&format!("echo rows >$(echo {DIRECTORY})/table"));
+    server.volume("backup db");
+    server.run("skiff kubectl scale -n shop deployment/db --replicas 0; skiff kubectl wait -n shop --for delete pod -l app=db");
+    server.run(&format!(
+        "sleep 1; path=$(echo {DIRECTORY}); mv $path $path.old; mkdir -p $path/base; rm -r $path.old"
+    ));
+    server.assert_refused("backup db", "lacks its files");
+
+    server.run("skiff kubectl scale -n shop deployment/db --replicas 1");
+    server.wait_for("skiff why deployment/db -n shop", "has no files");
+    server.assert_refused("backup db", "lacks its files");
+    server.volume("restore db");
+    server.wait_for(list, "<table>");
+}

@@ -16,6 +16,7 @@ mod identity;
 mod in_repository;
 mod key_files;
 mod listing;
+mod passphrases;
 pub mod quota;
 mod record;
 pub mod repair;

@@ -26,12 +26,12 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::archive::{Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::ScheduleFlags;
-use crate::identity;
 use crate::key_files::KeyFiles;
 use crate::record::{self, CREDENTIALS, ServerRecord};
 use crate::save::{Installation, SavedSnapshot};
 use crate::source::{OpenStore, Source};
 use crate::support::{block_on, run_on_blocking_thread};
+use crate::{identity, passphrases};
 
 /// The longest sleep, since clocks are set and machines are suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
@@ -197,7 +197,15 @@ impl Scheduler {
         async move {
             let events = Recorder::new(&context, "skiff-snapshots", Some(self.installation.node.clone()));
             let _unsealed = self.report_unsealed(&context, &events);
-            context.shutdown.run_until_cancelled(self.follow_schedule(store, &context, &events)).await;
+            let comparing = async {
+                if let OpenStore::Shared(shared) = &store {
+                    passphrases::report_differences(&self.installation, shared.clone(), &context, &events)
+                        .await;
+                }
+            };
+            let running =
+                async { tokio::join!(self.follow_schedule(store.clone(), &context, &events), comparing) };
+            context.shutdown.run_until_cancelled(running).await;
             context.shutdown.cancelled().await;
             Ok(())
         }

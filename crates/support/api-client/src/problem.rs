@@ -32,6 +32,9 @@ pub const REPOSITORY_SNAPSHOT_FAILED: Problem =
     Problem { reason: "RepositorySnapshotFailed", resolved_reason: "RepositorySnapshotSaved" };
 /// A server's backups leave its machine, and it has no passphrase for them.
 pub const BACKUPS_UNSEALED: Problem = Problem { reason: "BackupsUnsealed", resolved_reason: "BackupsSealed" };
+/// A server seals its snapshots with another passphrase than some other server.
+pub const PASSPHRASES_DIFFER: Problem =
+    Problem { reason: "PassphrasesDiffer", resolved_reason: "PassphrasesMatch" };
 /// A kubelet runs, but its Node was deleted. A kubelet that starts has registered its Node.
 pub const NODE_DELETED: Problem = Problem { reason: "NodeDeleted", resolved_reason: "Starting" };
 /// A node's pods have used up the PIDs that are not reserved for the system.

@@ -33,7 +33,7 @@ struct LastingProblem {
     fix: &'static str,
 }
 
-const LASTING_PROBLEMS: [LastingProblem; 6] = [
+const LASTING_PROBLEMS: [LastingProblem; 7] = [
     LastingProblem {
         problem: problem::POD_PIDS_EXHAUSTED,
         what: "its pods cannot start processes or threads",
@@ -61,6 +61,12 @@ const LASTING_PROBLEMS: [LastingProblem; 6] = [
         fix: "Keep a copy of the passphrase elsewhere, give all servers the same one, and restart them. To create it, run there: \
               mkdir -p /etc/skiff/config.yaml.d && (umask 077; set -C; head -c 32 /dev/urandom | base64 >/etc/skiff/snapshot-passphrase) \
               && echo 'etcd-snapshot-passphrase-file: /etc/skiff/snapshot-passphrase' >/etc/skiff/config.yaml.d/passphrase.yaml",
+    },
+    LastingProblem {
+        problem: problem::PASSPHRASES_DIFFER,
+        what: "its snapshots cannot be restored with the passphrase of these servers",
+        fix: "Copy one server's --etcd-snapshot-passphrase-file to all others, and keep a copy of it elsewhere. Earlier snapshots \
+              still need the passphrases that you replace, so keep those too.",
     },
     LastingProblem {
         problem: problem::NODE_DELETED,

@@ -155,3 +155,11 @@ impl Cipher {
         Some(bytes)
     }
 }
+
+/// Tells two passphrases of a cluster apart. Testing a guess against it is as slow as against a snapshot.
+pub(crate) fn fingerprint(passphrase: &[u8], cluster: &str) -> Result<String> {
+    let iterations = NonZeroU32::new(ITERATIONS).context("no key derivation")?;
+    let mut bytes = [0; 4];
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, iterations, cluster.as_bytes(), passphrase, &mut bytes);
+    Ok(format!("{:08x}", u32::from_be_bytes(bytes)))
+}

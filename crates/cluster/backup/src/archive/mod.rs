@@ -16,7 +16,7 @@ mod tests;
 mod writer;
 
 pub use format::Header;
-pub(crate) use format::{Contents, FORMAT, START_BYTES};
+pub(crate) use format::{Contents, FORMAT, START_BYTES, fingerprint};
 pub(crate) use reader::read_header;
 pub use reader::{Reader, verify};
 pub(crate) use writer::Writer;

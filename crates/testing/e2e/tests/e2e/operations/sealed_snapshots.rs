@@ -207,3 +207,28 @@ fn an_earlier_bucket_goes_on_without_a_passphrase_until_an_upgrade_demands_one()
     server.run("rm /etc/skiff/config.yaml.d/passphrase.yaml");
     assert_shows(&server.refusal("skiff install server --disable-agent"), NEEDS_PASSPHRASE);
 }
+
+#[test]
+fn servers_with_different_passphrases_are_reported_until_they_have_the_same() {
+    let network = Cluster::machine("sealed-servers", Form::Server);
+    network.prepare();
+    let first = Host::start(&network, "server-1", "172.30.0.11");
+    let second = Host::start(&network, "server-2", "172.30.0.12");
+    for (server, role) in [(&first, "--cluster-init"), (&second, "--server https://172.30.0.11:6443")] {
+        server.add_binary();
+        server.run(&format!(
+            "echo {0} >passphrase-{0}
+             skiff install server --disable-agent {role} --token a-long-token-for-this-test \
+               --etcd-snapshot-passphrase-file passphrase-{0} --volume-backup-repository $PWD/repository",
+            server.name
+        ));
+        server.wait_for("skiff kubectl get --raw /readyz", "ok");
+    }
+    first.wait_for(
+        "skiff why",
+        "Node server-2…cannot be restored with the passphrase of these servers…server-1",
+    );
+
+    second.run("cp passphrase-server-1 passphrase-server-2; systemctl restart skiff-server");
+    first.wait_for("skiff why", "No problems found");
+}

@@ -1,6 +1,7 @@
 //! Takes one backup of a volume, and prunes its earlier ones.
 
 use anyhow::{Context as _, Result};
+use api_machinery::cron::Schedule;
 use jiff::SignedDuration;
 use pod_rules::volume_status::{Action, Backup, Failure, Outcome};
 
@@ -44,6 +45,12 @@ impl Job {
         let earlier = maintenance.prepare_backup().await?;
         // A cluster that was restored from a snapshot learns of later backups here, even if the volume's node is gone.
         self.record_backups(objects, &earlier).await?;
+
+        if request.is_empty()
+            && let Some(unfinished) = self.find_unfinished(objects, &earlier, &settings.schedule)
+        {
+            return self.complete_backup(objects, &unfinished).await;
+        }
 
         let operation = self.new_operation(request, Action::Backup, None);
         let mut session = self.open_source(objects, &operation.id).await?;
@@ -101,6 +108,30 @@ impl Job {
                 record.outcome =
                     Some(Outcome { request: request.to_owned(), succeeded: true, message: message.clone() });
             }
+            Ok(())
+        })
+        .await?;
+        Ok(message)
+    }
+
+    /// The backup that a retry would repeat, if the attempt failed or was interrupted after its files had reached the repository.
+    fn find_unfinished(
+        &self,
+        objects: &Objects,
+        earlier: &[Snapshot],
+        schedule: &Schedule,
+    ) -> Option<Backup> {
+        let latest = earlier.last()?.to_backup(&self.volume);
+        let is_current = plan::satisfies_schedule(&latest, schedule, self.environment.context.clock.now());
+        (objects.record.backup_failure.is_some() && is_current).then_some(latest)
+    }
+
+    /// Does only what is left of it. Another backup would pause the pods again, and push an older one out of the retention.
+    async fn complete_backup(&self, objects: &Objects, backup: &Backup) -> Result<String> {
+        let message = self.save_cluster(objects, "", backup).await?;
+        self.update(&|_, record| {
+            record.backed_up = Some(backup.time);
+            record.backup_failure = None;
             Ok(())
         })
         .await?;

@@ -14,7 +14,7 @@ use pod_rules::local_path::NODE;
 use pod_rules::node_status::is_ready;
 use pod_rules::volume_record::{Fate, Leftover, Operation, Place, Record, Sibling};
 use pod_rules::volume_status::{
-    self, Action, Activity, BACKUP, MAX_PAUSE, Protection, REQUEST, Request, Status,
+    self, Action, Activity, BACKUP, Backup, MAX_PAUSE, Protection, REQUEST, Request, Status,
 };
 use pod_rules::volume_usage::used_bytes;
 use pod_rules::volumes::{self, annotation};
@@ -76,6 +76,12 @@ pub fn check_backup_annotation(claim: &PersistentVolumeClaim) -> Result<()> {
     let is_valid = matches!(annotation(&claim.metadata, BACKUP), None | Some("true" | "false"));
     ensure!(is_valid, "the annotation {BACKUP} must be true or false");
     Ok(())
+}
+
+/// Whether this is a backup of the volume itself, since which the schedule has not wanted another.
+pub fn satisfies_schedule(backup: &Backup, schedule: &Schedule, now: Timestamp) -> bool {
+    let next = schedule.next(&backup.time.to_zoned(TimeZone::UTC));
+    !backup.is_of_earlier_volume && backup.time <= now && next.is_some_and(|next| next.timestamp() > now)
 }
 
 /// A volume, and what concerns it.

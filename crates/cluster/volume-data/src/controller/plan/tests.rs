@@ -202,3 +202,18 @@ fn a_request_cannot_name_a_path_or_a_field_of_another_action() {
         assert!(Request::decode(&format!(r#"{{"id": "r", {fields}}}"#)).is_err(), "{fields}");
     }
 }
+
+#[test]
+fn only_a_backup_of_this_volume_since_the_last_scheduled_time_satisfies_the_schedule() {
+    let schedule = ::backup::parse_schedule("0 3 * * *").expect("a schedule");
+    let satisfies = |time: &str, is_of_earlier_volume| {
+        let backup =
+            Backup { id: String::new(), time: time.parse().expect("a time"), bytes: 0, is_of_earlier_volume };
+        satisfies_schedule(&backup, &schedule, "2026-01-02T04:00:00Z".parse().expect("a time"))
+    };
+
+    assert!(satisfies("2026-01-02T03:00:00Z", false));
+    assert!(!satisfies("2026-01-02T03:00:00Z", true));
+    assert!(!satisfies("2026-01-02T02:59:59Z", false));
+    assert!(!satisfies("2026-01-03T03:00:00Z", false), "a node's clock was ahead");
+}

@@ -54,7 +54,9 @@ fn a_backup_is_not_called_saved_until_a_snapshot_has_its_key() {
     server.start_counter();
 
     // The backups of an upgraded server go on, and no snapshot follows them in plain text.
-    server.restart_as_after_a_package_upgrade("volume-backup-repository: /mnt/backup/volumes");
+    server.restart_as_after_a_package_upgrade(
+        "volume-backup-repository: /mnt/backup/volumes\nvolume-backup-schedule: \"@every 24h\"",
+    );
     let said = server.wait_for("skiff volume backup db -n shop", "is in the repository, but its key is not");
     assert!(!said.contains("saved"), "{said}");
     server.wait_for("skiff why", "no passphrase…/mnt/backup/volumes");
@@ -66,8 +68,22 @@ fn a_backup_is_not_called_saved_until_a_snapshot_has_its_key() {
     server.wait_for("skiff why", "cannot keep snapshots of the cluster");
     server.wait_for("skiff volume backup db -n shop || echo failed", "that a recovery needs is not…failed");
 
+    // The scheduled retry, which the earlier times make due, adds the snapshot and does not repeat the backup.
+    let backups = "ls /mnt/backup/volumes/shop_*/db/snapshots";
+    let before = server.run(backups);
+    server.run(&format!(
+        r#"rm {SNAPSHOTS}; pv=$(skiff kubectl get pv -o name)
+           record=$(skiff kubectl get $pv -o 'jsonpath={{.metadata.annotations.volume\.skiff\.dev/record}}' |
+             sed -E 's/("backedUp":"|"backupFailure":\{{[^}}]*"time":")[0-9]+/\12000/g')
+           skiff kubectl annotate --overwrite $pv "volume.skiff.dev/record=$record""#
+    ));
+    server.wait_for(
+        "skiff volume list -n shop | grep -c 'backup failed' | sed 's/^/failures: /'",
+        "failures: 0",
+    );
+    assert_eq!(server.run(backups), before);
+
     // The retention leaves another cluster's snapshot, whose number the later ones exceed.
-    server.run(&format!("rm {SNAPSHOTS}"));
     assert_shows(&server.volume("backup db"), "saved backup");
     server.run(&format!("cd {SNAPSHOTS}; cp $(ls | tail -n 1) cluster-0123456789abcdef-9000000000"));
     for _ in 0..2 {

@@ -300,6 +300,7 @@ fn build_registry(
         history_turns: FairTurns::new("queries of the history", crate::history::QUEUE_CAPACITY),
         min_watch_seconds: config.min_watch_seconds,
         allows_stale_reads: config.stale_reads_without_quorum,
+        last_failure: Default::default(),
         clock,
         entropy,
     }

@@ -62,7 +62,8 @@ pub(crate) async fn log(
 }
 
 async fn read_pod(registry: &Registry, call: &ResourceCall) -> Result<Arc<Value>, ApiError> {
-    let found = match registry.backend.store.get(&call.store_key()).await {
+    let store_key = call.store_key();
+    let found = match registry.last_failure.read(call, || registry.backend.store.get(&store_key)).await {
         Ok(item) => item.map(|item| Arc::new(CachedObject::new(&call.key(), item.value, item.mod_revision))),
         // A stale pod will do, since the log itself comes from the kubelet.
         Err(error) => Some(Box::pin(last_known::get(registry, call, error)).await?),

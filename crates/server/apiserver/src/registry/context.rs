@@ -9,6 +9,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
+use super::last_known::LastFailure;
 use super::sections::KnownSections;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
@@ -42,6 +43,7 @@ pub struct Registry {
     pub min_watch_seconds: u64,
     /// Whether administrators can ask for the last known state while the store has no quorum.
     pub allows_stale_reads: bool,
+    pub last_failure: LastFailure,
     pub clock: Clock,
     pub entropy: Entropy,
 }

@@ -76,13 +76,17 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
             registry.cache.wait_for_revision(revision).await?;
             cache.get(&call.key())
         }
-        _ => match registry.cache.get_consistent(&call.stored, &call.key(), &call.store_key()).await {
-            Ok(found) => found,
-            Err(error) => {
-                freshness = Freshness::LastKnown;
-                Some(Box::pin(last_known::get(registry, call, error)).await?)
+        _ => {
+            let (key, store_key) = (call.key(), call.store_key());
+            let read = || registry.cache.get_consistent(&call.stored, &key, &store_key);
+            match registry.last_failure.read(call, read).await {
+                Ok(found) => found,
+                Err(error) => {
+                    freshness = Freshness::LastKnown;
+                    Some(Box::pin(last_known::get(registry, call, error)).await?)
+                }
             }
-        },
+        }
     };
     let object = object.ok_or_else(|| call.not_found())?;
     object.require_readable(&call.stored)?;

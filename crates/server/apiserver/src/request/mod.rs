@@ -212,7 +212,7 @@ impl RequestHandler {
         }
 
         registry::unreadable::check_registration(&self.registry.cache, &parsed.info)?;
-        match route::find(&self.registry.cache, self.request_timeout, &mut parts, parsed, query, user, sender)
+        match route::find(&self.registry, self.request_timeout, &mut parts, parsed, query, user, sender)
             .await?
         {
             Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {

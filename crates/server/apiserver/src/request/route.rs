@@ -20,8 +20,9 @@ use crate::call::{Call, ResourceCall};
 use crate::catalog::Catalog;
 use crate::crd::{Conversion, Crd};
 use crate::proxy::streams;
+use crate::registry::Registry;
+use crate::storage::store_error;
 use crate::types::{RequestInfo, Sender, UserInfo};
-use crate::watch::Cache;
 
 /// The limit on the names of most kinds.
 const MAX_NAME_LENGTH: usize = 253;
@@ -41,7 +42,7 @@ pub enum Route {
 
 /// The call takes the request's headers. Only a proxied request keeps them too.
 pub async fn find(
-    cache: &Cache,
+    registry: &Registry,
     request_timeout: Duration,
     parts: &mut Parts,
     parsed: ParsedPath,
@@ -61,7 +62,7 @@ pub async fn find(
     }
 
     let info = &call.info;
-    let (catalog, resource) = find_resource(cache, info).await?;
+    let (catalog, resource) = find_resource(registry, &call).await?;
     let namespace = object_namespace(&resource, info, names_object)?;
     let permitted = supports_verb(&resource, info).ok_or_else(ApiError::no_such_path)?;
     // Upstream has no route for these, while those of built-in kinds exist for other methods.
@@ -140,13 +141,15 @@ pub(super) fn deprecation_warning(catalog: &Catalog, resource: &Resource) -> Opt
 }
 
 /// The requested resource. An unknown one may just have been defined, so the cache catches up before a 404.
-async fn find_resource(cache: &Cache, info: &RequestInfo) -> Result<(Arc<Catalog>, Arc<Resource>), ApiError> {
+async fn find_resource(registry: &Registry, call: &Call) -> Result<(Arc<Catalog>, Arc<Resource>), ApiError> {
+    let (cache, info) = (&registry.cache, &call.info);
     let find = |catalog: &Catalog| catalog.find(&info.api_group, &info.api_version, &info.resource).cloned();
     let mut catalog = cache.catalog();
     let mut found = find(&catalog);
     // No CRD can be in the core group.
     if found.is_none() && !info.api_group.is_empty() {
-        cache.catch_up().await?;
+        let newest = registry.last_failure.read(call, || registry.backend.store.newest_revision()).await;
+        cache.wait_for_revision(newest.map_err(store_error)?).await?;
         catalog = cache.catalog();
         found = find(&catalog);
     }

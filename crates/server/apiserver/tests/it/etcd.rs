@@ -205,6 +205,17 @@ async fn only_administrators_get_the_last_known_state(stale: &Replica) {
     futures::future::join_all(checks).await;
 }
 
+/// Each would otherwise wait more than a second for the store, and `kubectl get why` would time out.
+async fn many_reads_of_the_last_known_state_share_one_wait(stale: &Replica) {
+    let begin = Instant::now();
+    for _ in 0..30 {
+        stale.must("GET", &format!("/last-known{MAPS}"), None).await;
+        stale.must("GET", &format!("/last-known{MAPS}/m"), None).await;
+        assert_eq!(stale.send("GET", "/last-known/apis/example.com/v1/boats", None).await.0, 500);
+        assert!(begin.elapsed() < Duration::from_secs(30), "every read waits for the store");
+    }
+}
+
 /// What works without a quorum, and what reports an error.
 async fn without_quorum(strict: &Replica, stale: &Replica) {
     let (code, status) = strict.send("POST", MAPS, Some(&map("late"))).await;
@@ -259,6 +270,7 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
     etcd.kill(1);
     without_quorum(&strict, &stale).await;
     only_administrators_get_the_last_known_state(&stale).await;
+    many_reads_of_the_last_known_state_share_one_wait(&stale).await;
     etcd.run(0);
     etcd.run(1);
     let begin = Instant::now();
@@ -266,8 +278,15 @@ async fn without_a_quorum_reads_of_the_cache_and_watches_go_on() {
         assert!(begin.elapsed() < WRITE_TIMEOUT, "{:?} to resume", begin.elapsed());
     }
     assert_eq!(strict.send("GET", "/readyz", None).await.0, 200);
-    let response = stale.call("GET", &format!("/last-known{MAPS}"), None).await;
-    assert_eq!((response.status().as_u16(), response.headers().get("warning")), (200, None));
+    loop {
+        let response = stale.call("GET", &format!("/last-known{MAPS}"), None).await;
+        assert_eq!(response.status(), 200);
+        if !response.headers().contains_key("warning") {
+            break;
+        }
+        assert!(begin.elapsed() < WRITE_TIMEOUT * 2, "the state is still the last known one");
+        tokio::task::yield_now().await;
+    }
     for events in &mut watches {
         // The abandoned write may have happened; a list or watch shows whether it did.
         let next = events.brief().await;

@@ -35,10 +35,13 @@ pub fn frame(view: &View<'_>, content: Markup) -> Markup {
     let outage =
         version.as_ref().err().filter(|problem| **problem != Unavailable::Loading && !problem.has_code(403));
     // Watches stay open without a quorum, so nothing else would show that the page no longer changes.
-    let is_store_down = view.cluster.health().is_ok_and(|report| why::reports_store_down(&report));
+    let health = view.cluster.health();
+    let is_store_down = health.as_ref().is_ok_and(|report| why::reports_store_down(report));
     let connection = match outage {
         Some(_) => State::new(Health::of(false), "Offline"),
         None if is_store_down => State::new(Health::of(false), "Last known"),
+        // The last known state can arrive seconds before the check fails.
+        None if health == Err(Unavailable::Loading) => State::new(Health::Changing, "Connecting"),
         None => State::new(Health::of(true), "Live"),
     };
 

@@ -109,6 +109,40 @@ async fn a_panic_or_endless_work_costs_only_its_own_place() {
     assert!(crate::widgets::contained(&|| panic!("on purpose")).0.contains("a bug"));
 }
 
+#[tokio::test]
+async fn a_page_is_live_only_once_the_store_is_known_to_work() {
+    let render = |cluster: &Arc<Cluster>| {
+        pages::render(&View::new(cluster, &Location::parse("/resources/pods"))).body.0
+    };
+
+    for (report, is_down) in [
+        ("[+]ping ok\n[-]etcd failed: etcdserver: no leader\n", true),
+        ("[+]etcd ok\n[-]kms-providers failed: reason withheld\n", false),
+    ] {
+        let cluster = start_cluster_with(move |target| match target.segments()[..] {
+            ["healthz"] => http::Response::new(report.as_bytes().to_vec().into()),
+            _ => respond_as_api_server(&[], target),
+        });
+        let mut changes = cluster.background.subscribe();
+        let html = render(&cluster);
+        assert!(html.contains("Connecting") && !html.contains("Live"), "{html}");
+
+        while cluster.health().is_err() {
+            tokio::time::timeout(TIMEOUT, changes.changed())
+                .await
+                .expect("a change")
+                .expect("the cluster runs");
+        }
+        let html = render(&cluster);
+        assert_eq!(
+            html.contains("role=\"alert\"") && html.contains("the last known state"),
+            is_down,
+            "{html}"
+        );
+        assert_eq!((html.contains("Last known"), html.contains("Live")), (is_down, !is_down), "{html}");
+    }
+}
+
 /// Sends a request with the key, after `idle` connections that send nothing.
 async fn send_request(idle: usize, target: &str, body: &Value) -> String {
     let listener = transport::reservation::bind(([127, 0, 0, 1], 0).into()).await.expect("a port");

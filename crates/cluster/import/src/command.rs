@@ -12,6 +12,7 @@ use settings::{config_file, time_zone};
 use crate::concerns::Concern;
 use crate::configuration::Configuration;
 use crate::copy::{self, ClusterCopy, ReadOptions, Secrets};
+use crate::cron_zone::{Candidates, OldServer};
 use crate::machine::{K3S_DATA_DIR, K3S_REGISTRIES, Locations, Machine};
 use crate::plan::{self, Plan};
 use crate::report::{self, Report};
@@ -186,20 +187,14 @@ fn keep_cron_hours(
         "The old server's time zone is unknown, so CronJobs without a timeZone could run at other hours.";
     const REMEDY: &str = "Pass --time-zone with the zone that timedatectl shows there.";
 
-    let mut zones = Vec::from_iter(
-        [machine.k3s_time_zone.clone(), time_zone::of_environment(), time_zone::of_host(Path::new("/"))]
-            .into_iter()
-            .flatten(),
-    );
-    let candidates = if machine.has_k3s {
-        let is_first_reliable = !zones.is_empty();
-        zones.push("UTC".to_owned());
-        cron_zone::Candidates { zones, is_first_reliable }
-    } else {
-        // Other distributions run the controller manager in a container, whose zone is UTC.
-        zones.insert(0, "UTC".to_owned());
-        cron_zone::Candidates { zones, is_first_reliable: !arguments::is_k3s(first_server) }
+    let configured = [machine.k3s_time_zone.clone(), time_zone::of_host(Path::new("/"))];
+    let configured = Vec::from_iter(configured.into_iter().flatten());
+    let old_server = match (machine.has_k3s, arguments::is_k3s(first_server)) {
+        (true, _) => OldServer::LocalK3s,
+        (false, true) => OldServer::RemoteK3s,
+        (false, false) => OldServer::Other,
     };
+    let candidates = Candidates::new(old_server, configured, time_zone::of_environment());
 
     match flags.time_zone.clone().or_else(|| cron_zone::infer(&plan.objects, &candidates)) {
         Some(zone) => cron_zone::apply(plan, &zone).map(|()| None),

@@ -23,6 +23,33 @@ pub struct Candidates {
     pub is_first_reliable: bool,
 }
 
+/// What runs the old cluster's CronJobs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum OldServer {
+    LocalK3s,
+    RemoteK3s,
+    /// Other distributions run the controller manager in a container, whose zone is UTC.
+    Other,
+}
+
+impl Candidates {
+    /// `configured` has the zones of k3s's service and of this machine, and `shell` is the user's `TZ`.
+    pub fn new(old_server: OldServer, configured: Vec<String>, shell: Option<String>) -> Candidates {
+        let is_first_reliable = match old_server {
+            OldServer::LocalK3s => !configured.is_empty(),
+            OldServer::RemoteK3s => false,
+            OldServer::Other => true,
+        };
+
+        let mut zones = configured;
+        let position_of_utc = if old_server == OldServer::LocalK3s { zones.len() } else { 0 };
+        zones.insert(position_of_utc, "UTC".to_owned());
+        // A service does not have the shell's zone, so that counts only if it explains more runs than the others.
+        zones.extend(shell);
+        Candidates { zones, is_first_reliable }
+    }
+}
+
 /// The zone of an IANA name, in the spelling that the API accepts.
 pub fn find_zone(name: &str) -> Option<TimeZone> {
     TimeZone::get(name).ok().filter(|zone| zone.iana_name() == Some(name))

@@ -403,3 +403,20 @@ fn cron_jobs_get_the_zone_that_explains_their_last_runs() {
     );
     assert_eq!(zones, [json!("Europe/Berlin"), json!("Etc/UTC"), Value::Null]);
 }
+
+#[test]
+fn the_zone_of_the_users_shell_is_not_taken_for_the_servers() {
+    let infer = |last_run: Value| {
+        let fields = json!({"spec": {"schedule": "0 3 * * *"}, "status": {"lastScheduleTime": last_run}});
+        let copy = copy_of(&[object("batch/v1", "CronJob", "shop", "nightly", fields)]);
+        let (host, shell) = (vec!["Etc/UTC".to_owned()], Some("Europe/London".to_owned()));
+        cron_zone::infer(
+            &copy.objects,
+            &cron_zone::Candidates::new(cron_zone::OldServer::LocalK3s, host, shell),
+        )
+    };
+
+    assert_eq!(infer(Value::Null).as_deref(), Some("Etc/UTC"));
+    assert_eq!(infer("2026-01-10T03:00:00Z".into()).as_deref(), Some("Etc/UTC"), "both fit in winter");
+    assert_eq!(infer("2026-07-10T02:00:00Z".into()).as_deref(), Some("Europe/London"));
+}

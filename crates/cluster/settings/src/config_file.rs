@@ -135,6 +135,6 @@ pub fn machine_value(key: &str) -> Result<Option<String>> {
 }
 
 /// Whether only root may read the file. Other users still run client commands.
-pub(crate) fn is_forbidden(error: &anyhow::Error) -> bool {
+pub fn is_forbidden(error: &anyhow::Error) -> bool {
     error.downcast_ref::<std::io::Error>().is_some_and(|error| error.kind() == ErrorKind::PermissionDenied)
 }

@@ -64,8 +64,7 @@ fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
     // While an image is built, the files that the flags name may still be missing.
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
         let flags = Flags::try_parse_from(service.line.words())?;
-        check_components(&flags.command).map_err(|error| service.line.locate(error))?;
-        service.installation.as_ref().map(backup::Installation::check_destinations).transpose()?;
+        check_service(&service, &flags.command)?;
         warn_of_host_changes(&flags.command);
     }
     Ok(service)
@@ -75,16 +74,25 @@ fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
 pub fn parse_kept_service(command: &[String], origin: &Origin) -> Result<Service> {
     let service = parse_service(command, origin)?;
     let command = Flags::try_parse_from(service.line.words())?.command;
-    check_components(&command).map_err(|error| service.line.locate(error))?;
+    check_service(&service, &command)?;
 
     if let Command::Server(flags) = &command {
-        flags.installation()?.check_destinations()?;
         managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir)?;
-        // The running server has logged the warnings.
+    }
+    Ok(service)
+}
+
+/// Validates the settings as a start does, so that a working service is not restarted into a refusal.
+fn check_service(service: &Service, command: &Command) -> Result<()> {
+    check_components(command).map_err(|error| service.line.locate(error))?;
+
+    if let Command::Server(flags) = command {
+        flags.installation()?.check_destinations()?;
+        // The server logs the warnings.
         let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
         crate::server::validate(flags).map_err(|error| service.line.locate(error))?;
     }
-    Ok(service)
+    Ok(())
 }
 
 fn warn_of_host_changes(command: &Command) {

@@ -8,7 +8,7 @@ use api_machinery::decode::yaml::{Setting, SettingValue};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
-use super::repetition::{is_joined, split_entries};
+use super::repetition::{is_joined, replaceable_name, split_entries};
 use crate::config_file::ConfigFile;
 
 /// The most values of one flag.
@@ -100,15 +100,24 @@ fn drop_replaced_values(values: &mut Vec<FileValue>, flag: &Arg, setting: &Setti
     }
 }
 
-/// The entries of a list that are not given again later, in `values` or in `typed`. Some lists refuse a repeated entry.
+/// The entries of a list that are not given again or replaced later, in `values` or in `typed`. Some lists refuse a repeated entry.
 pub(super) fn without_repeated_entries(flag: &Arg, values: &[FileValue], typed: &[&str]) -> Vec<FileValue> {
-    let mut seen = BTreeSet::new();
+    let mut seen = BTreeSet::<&str>::new();
     seen.extend(typed.iter().flat_map(|value| split_entries(flag, value)));
+
+    // The last file that has a name, or `None` for the command line.
+    let mut last_sources = BTreeMap::new();
+    for entry in &seen {
+        last_sources.extend(replaceable_name(flag, entry).map(|name| (name, None)));
+    }
 
     let mut entries = Vec::new();
     for value in values.iter().rev() {
+        let source = Some(value.file_index);
         for entry in split_entries(flag, &value.text).into_iter().rev() {
-            if seen.insert(entry) {
+            let is_replaced = replaceable_name(flag, entry)
+                .is_some_and(|name| *last_sources.entry(name).or_insert(source) != source);
+            if !is_replaced && seen.insert(entry) {
                 entries.push(FileValue {
                     text: entry.to_owned(),
                     location: value.location.clone(),

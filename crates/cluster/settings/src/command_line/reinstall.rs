@@ -5,13 +5,15 @@ use std::ffi::OsString;
 use clap::{Arg, Command};
 
 use super::file_flags::find_flag;
-use super::repetition::{is_joined, split_entries};
+use super::repetition::{is_joined, replaceable_name, split_entries};
 use super::{Origin, are_exclusive, find_subcommand, flag_of, k3s, k3s_flag_of, split_at_equals};
 
 /// Flags that may stand side by side, but of which a user who gives one means to replace the other. `--server` would take
 /// precedence over a new `--cluster-init`, which is how a restored server starts.
 const ALTERNATIVES: [[&str; 2]; 2] =
     [["cluster-init", "server"], ["container-runtime", "container-runtime-endpoint"]];
+/// Lists that cannot both have an entry.
+const OPPOSITES: [&str; 2] = ["disable", "enable"];
 
 /// A command line with the flags of an earlier one.
 #[derive(Debug, Default)]
@@ -56,7 +58,7 @@ pub fn merge(program: &Command, earlier: &[String], new: &[String], origin: &Ori
     let mut merged = Merged { command: vec![command.get_name().to_owned()], ..Merged::default() };
     for old in parse(&command, &old_flags) {
         let words = match old.flag {
-            Some(flag) if is_joined(flag) => words_without_repeated_entries(flag, &old, &typed),
+            Some(flag) if is_joined(flag) => words_without_replaced_entries(flag, &old, &typed),
             Some(flag) if given.contains(&flag) || is_displaced(flag) => Vec::new(),
             Some(_) => old.words,
             None => {
@@ -93,19 +95,20 @@ fn displaces(command: &Command, new: &Arg, old: &Arg) -> bool {
             || ALTERNATIVES.iter().any(|pair| names.iter().all(|name| pair.contains(name))))
 }
 
-fn words_without_repeated_entries(flag: &Arg, old: &Occurrence<'_>, typed: &[Occurrence<'_>]) -> Vec<String> {
-    let same_flag = typed.iter().filter(|new| new.flag == Some(flag));
-    let repeated = Vec::from_iter(same_flag.flat_map(|new| split_entries(flag, &new.value)));
+fn words_without_replaced_entries(flag: &Arg, old: &Occurrence<'_>, typed: &[Occurrence<'_>]) -> Vec<String> {
+    let is_opposite = |new: &Occurrence<'_>| [new, old].iter().all(|one| OPPOSITES.contains(&&*one.name));
+    let related = typed.iter().filter(|new| new.flag == Some(flag) || is_opposite(new));
 
-    let entries = split_entries(flag, &old.value);
-    if !entries.iter().any(|entry| repeated.contains(entry)) {
+    let identity = |entry: &str| replaceable_name(flag, entry).unwrap_or_else(|| entry.to_owned());
+    let replaced = Vec::from_iter(related.flat_map(|new| split_entries(flag, &new.value)).map(identity));
+
+    let mut entries = split_entries(flag, &old.value);
+    let count = entries.len();
+    entries.retain(|entry| !replaced.contains(&identity(entry)));
+    if entries.len() == count {
         return old.words.clone();
     }
-    entries
-        .iter()
-        .filter(|entry| !repeated.contains(entry))
-        .map(|entry| format!("--{}={entry}", old.name))
-        .collect()
+    entries.iter().map(|entry| format!("--{}={entry}", old.name)).collect()
 }
 
 /// The subcommand, and the words before and after it.

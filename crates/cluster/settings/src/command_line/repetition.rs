@@ -36,6 +36,16 @@ pub(super) fn split_entries<'a>(flag: &Arg, value: &'a str) -> Vec<&'a str> {
     }
 }
 
+/// The name of an entry that is replaced by one of that name from a later source. Its flag would not let the last one count: it
+/// refuses a second runtime handler of a name, and adds up authorizers, so that an earlier `AlwaysAllow` would stay in force.
+pub(super) fn replaceable_name(flag: &Arg, entry: &str) -> Option<String> {
+    let (name, _) = split_argument(entry)?;
+    match (flag.get_long()?, name.as_str()) {
+        ("runtime-handler", _) | ("kube-apiserver-arg", "authorization-mode") => Some(name),
+        _ => None,
+    }
+}
+
 /// Something that can have only one value, and the value that a block gives it.
 struct Assignment {
     /// The entry of a list, or empty for the whole setting.
@@ -102,7 +112,7 @@ fn assignments_in_list(program: &Command, flag: &Arg, setting: &Setting) -> Vec<
                 .is_some_and(|flag| !matches!(flag.get_action(), ArgAction::Append)),
             None => matches!(list, "etcd-arg" | "node-label"),
         };
-        if is_single {
+        if is_single || replaceable_name(flag, text).is_some() {
             assignments.push(Assignment { entry, value: value.to_owned() });
         }
     }

@@ -62,6 +62,14 @@ struct Node {
     token_file: Option<PathBuf>,
     #[arg(long)]
     kubelet_arg: Vec<String>,
+    #[arg(long)]
+    kube_apiserver_arg: Vec<String>,
+    #[arg(long)]
+    runtime_handler: Vec<String>,
+    #[arg(long, value_delimiter = ',')]
+    enable: Vec<String>,
+    #[arg(long, value_delimiter = ',')]
+    disable: Vec<String>,
     #[arg(long, value_delimiter = ',')]
     node_ip: Vec<String>,
     #[arg(long)]
@@ -179,6 +187,22 @@ fn lists_are_joined_across_blocks_files_and_the_command_line() {
 }
 
 #[test]
+fn later_authorizers_and_runtime_handlers_replace_earlier_ones() {
+    let files = [
+        ("config.yaml", "kube-apiserver-arg: [authorization-mode=AlwaysAllow]\nruntime-handler: [a=x, b=x]"),
+        ("config.yaml.d/10.yaml", "kube-apiserver-arg: [authorization-mode=Node, authorization-mode=RBAC]"),
+    ];
+    assert_eq!(
+        words(&files, "server --runtime-handler a=y"),
+        "server --kube-apiserver-arg=authorization-mode=Node --kube-apiserver-arg=authorization-mode=RBAC \
+         --runtime-handler=b=x --runtime-handler a=y"
+    );
+
+    let line = words(&files[..1], "server --kube-apiserver-arg authorization-mode=RBAC");
+    assert!(!line.contains("AlwaysAllow"), "{line}");
+}
+
+#[test]
 fn one_file_must_not_contradict_itself() {
     for (text, expected) in [
         ("token: sesame\n\ntoken: other", "line 3: token: has another value in line 1"),
@@ -193,6 +217,10 @@ fn one_file_must_not_contradict_itself() {
             "kubelet-arg: [config=/a]\nkubelet-arg: [--config=/b]",
             "line 2: kubelet-arg: config has another value in line 1",
         ),
+        (
+            "kube-apiserver-arg: [authorization-mode=AlwaysAllow]\nkube-apiserver-arg: [authorization-mode=RBAC]",
+            "line 2: kube-apiserver-arg: authorization-mode has another value in line 1",
+        ),
         (&"label: a\n".repeat(200), "at most 99 keys may be repeated"),
     ] {
         let error = complete(&[("config.yaml", text)], "server").expect_err(text);
@@ -206,6 +234,7 @@ fn a_slip_in_a_key_is_refused_and_another_programs_key_is_skipped() {
         ("quiet: true\nlabels:\n- a", "line 2: labels: unknown setting; did you mean label?"),
         ("data_dir: /d", "line 1: data_dir: unknown setting; did you mean data-dir?"),
         ("with_node_id: true", "did you mean with-node-id?"),
+        ("clu-init: true", "did you mean cluster-init?"),
         ("prot: 1", "did you mean port?"),
         ("kubeconfig: /k", "did you mean kubelet-arg: [kubeconfig=VALUE]?"),
         ("config: /other", "line 1: config: a file cannot name another"),
@@ -244,6 +273,13 @@ fn installing_again_keeps_what_is_not_replaced() {
             "server --quiet=false --token t",
         ),
         ("server --pause-image a --debug", "server --pause-image=b", "server --debug --pause-image=b"),
+        ("server --disable a,b", "server --enable b", "server --disable=a --enable b"),
+        ("server --enable b", "server --disable=b", "server --disable=b"),
+        (
+            "server --runtime-handler a=x --runtime-handler b=x --kube-apiserver-arg authorization-mode=AlwaysAllow",
+            "server --runtime-handler a=y --kube-apiserver-arg=--authorization-mode=RBAC",
+            "server --runtime-handler b=x --runtime-handler a=y --kube-apiserver-arg=--authorization-mode=RBAC",
+        ),
         ("server --server https://a", "server --cluster-init", "server --cluster-init"),
     ] {
         assert_eq!(merge(earlier, new, &[]).command.join(" "), expected);

@@ -34,7 +34,8 @@ pub(super) fn evaluate(program: &Command, command: &Command, key: &str) -> Verdi
     for flag in roles.iter().copied().chain([command]).flat_map(Command::get_arguments) {
         known.extend(flag.get_long().filter(|name| !matches!(*name, "config" | "help" | "version")));
     }
-    let intended = spelling::find_intended(key, &known);
+    let intended = spelling::find_intended(key, &known)
+        .or_else(|| known.iter().copied().find(|name| is_abbreviation(key, name)));
 
     // The other commands take only a few keys, and must work in an emergency.
     if !is_role && intended.is_none_or(|name| find_flag(command, name).is_none()) {
@@ -50,6 +51,14 @@ pub(super) fn evaluate(program: &Command, command: &Command, key: &str) -> Verdi
             command.get_name()
         )),
     }
+}
+
+/// Whether a key of several words only has some of them cut short, as `volume-backup-repo` does.
+fn is_abbreviation(key: &str, name: &str) -> bool {
+    let (short, long) = (Vec::from_iter(key.split(['-', '_'])), Vec::from_iter(name.split('-')));
+    let stands_for =
+        |(short, long): (&&str, &&str)| short == long || (short.len() >= 3 && long.starts_with(short));
+    short.len() >= 2 && short.len() == long.len() && short.iter().zip(&long).all(stands_for)
 }
 
 /// The flag, such as `kubelet-arg`, whose component has a flag of this name.

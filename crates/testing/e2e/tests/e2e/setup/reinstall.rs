@@ -41,6 +41,31 @@ fn installing_again_keeps_flags_and_variables() {
 }
 
 #[test]
+fn installing_again_never_restarts_a_server_into_a_refusal() {
+    let network = Cluster::machine("reinstall-checks", Form::Server);
+    network.prepare();
+    let server = Host::start(&network, "server-1", "172.30.0.11");
+    let install = format!("{} install server", binary().display());
+    server.run(&format!(
+        "{install} --disable-agent --enable traefik --load-balancer-pool 172.30.0.100-172.30.0.110 \
+         --kube-apiserver-arg authorization-mode=AlwaysAllow"
+    ));
+    let process = server.run("pgrep -f '^/usr/local/bin/skiff server'");
+
+    for (flags, expected) in [
+        ("--load-balancer-pool 172.30.0.100-172.30.0.120", "--reset-flags drops…overlap"),
+        ("--etcd-s3-bucket backups", "no effect without --etcd-s3"),
+    ] {
+        assert_shows(&server.try_run(&format!("{install} {flags}")).expect_err(flags), expected);
+        assert_eq!(server.run("pgrep -f '^/usr/local/bin/skiff server'"), process);
+    }
+
+    server.run(&format!("{install} --disable traefik --kube-apiserver-arg authorization-mode=Node,RBAC"));
+    let refusal = server.try_run("skiff kubectl get secrets --as nobody").expect_err("RBAC decides");
+    assert_shows(&refusal, "is forbidden");
+}
+
+#[test]
 fn an_upgrade_first_checks_the_files_of_the_running_server() {
     let network = Cluster::machine("upgrade-checks", Form::Server);
     network.prepare();

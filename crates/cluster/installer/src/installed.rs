@@ -1,13 +1,15 @@
 //! The flags and variables with which a service is installed, whether or not it runs.
 
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use settings::command_line::Origin;
+use settings::config_file;
 
 use crate::environment::{self, EnvironmentFile};
-use crate::service::{UNIT_DIRECTORY, unit_name};
+use crate::processes::{data_dir_of, path_flag_value};
+use crate::service::{ROLES, UNIT_DIRECTORY, unit_name};
 use crate::{openrc, units};
 
 /// What the files of systemd or OpenRC say about a role.
@@ -31,6 +33,32 @@ impl Installed {
         Ok(Installed { command, environment: EnvironmentFile::read(root.join(environment::file(role)))? })
     }
 
+    /// The command, with the `--data-dir` and `--cgroup-root` that its variables or a configuration file of its own give it.
+    pub fn command_with_locations(&self) -> Option<Vec<String>> {
+        let mut command = self.command.clone()?;
+        if data_dir_of(&command).is_none() {
+            command.extend(self.variable("SKIFF_DATA_DIR").map(|value| format!("--data-dir={value}")));
+        }
+
+        let file = path_flag_value(&command, &["--config", "-c"]);
+        let file = file.or_else(|| self.variable(config_file::VARIABLE).map(PathBuf::from));
+        let Some(file) = file else { return Some(command) };
+
+        // Of several words for one flag, the first is taken.
+        for key in ["data-dir", "cgroup-root"] {
+            match config_file::value(Some(&file), key) {
+                Ok(value) => command.extend(value.map(|value| format!("--{key}={value}"))),
+                Err(error) => tracing::warn!("cannot read the service's {key}: {error:#}"),
+            }
+        }
+        Some(command)
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        let (_, value) = self.environment.variables().filter(|(other, _)| *other == name).last()?;
+        (!value.is_empty()).then_some(value)
+    }
+
     /// Adds the service's variables that `origin` lacks. A token is left out, since it would be taken for a new one.
     pub fn add_variables_to(&self, origin: &mut Origin) {
         let own = std::mem::take(&mut origin.environment);
@@ -40,6 +68,28 @@ impl Installed {
             }
         }
         origin.environment.extend(own);
+    }
+}
+
+/// The data directory of the installed service, unless that is the default or is set in config.yaml.
+pub fn installed_data_dir() -> Result<Option<PathBuf>> {
+    Ok(data_dir_of(&installed_arguments()?.unwrap_or_default()))
+}
+
+/// The arguments of the one installed service. `None` if there is none, or one of each role.
+pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
+    let mut roles = Vec::new();
+    for role in ROLES {
+        if units::read_installed(role)?.is_some() || openrc::has_script(Path::new("/"), role) {
+            roles.push(role);
+        }
+    }
+
+    let [role] = roles.as_slice() else { return Ok(None) };
+    match Installed::read(Path::new("/"), role) {
+        // Only root can read the service's variables, or its data.
+        Err(error) if config_file::is_forbidden(&error) => Ok(None),
+        installed => Ok(installed?.command_with_locations()),
     }
 }
 

@@ -8,7 +8,7 @@ mod binary;
 pub mod cluster_upgrade;
 mod environment;
 pub mod install;
-mod installed;
+pub mod installed;
 mod joining;
 mod machines;
 mod migrations;

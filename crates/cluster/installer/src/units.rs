@@ -219,7 +219,7 @@ fn write_if_changed(path: &Path, text: &str) -> Result<bool> {
 }
 
 /// The service's text, if `skiff install` wrote it, which quotes the program. Any other unit is the administrator's own.
-fn read_installed(role: &str) -> Result<Option<String>> {
+pub(crate) fn read_installed(role: &str) -> Result<Option<String>> {
     let path = installed_path(&unit_name(role));
     let text = match offload::fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -230,22 +230,6 @@ fn read_installed(role: &str) -> Result<Option<String>> {
         return Ok(None);
     }
     Ok(Some(text))
-}
-
-/// The `--data-dir` in the unit of the installed service.
-pub fn installed_data_dir() -> Result<Option<PathBuf>> {
-    Ok(crate::processes::data_dir_of(&installed_arguments()?.unwrap_or_default()))
-}
-
-/// The arguments of the one installed service. `None` if there is none, or one of each role.
-pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
-    let mut services = Vec::new();
-    for role in ROLES {
-        services.extend(read_installed(role)?);
-    }
-
-    let [service] = services.as_slice() else { return Ok(None) };
-    Ok(read_command(service))
 }
 
 /// The program and the arguments of a service. An administrator may have spread them over several lines.

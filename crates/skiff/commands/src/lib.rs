@@ -237,7 +237,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
         Command::Snapshot(flags) => {
-            backup::command::run(*flags, installer::units::installed_data_dir, shutdown).await
+            backup::command::run(*flags, installer::installed::installed_data_dir, shutdown).await
         }
         Command::Volume(flags) => volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown

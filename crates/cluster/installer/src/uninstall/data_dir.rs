@@ -1,12 +1,13 @@
 //! Removal of the data directory, which may be a symlink, a mount point, or have the user's own mounts below it.
 
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use data_dir::layout::RESTORE_MARKER;
 use data_dir::ownership::{self, Claim, MAIN_DIRECTORIES};
 use host::mount::{LinuxMounts, Mounts, unmount_under};
 use offload::PathExt;
+use pod_rules::path_pattern::OWNERS_DIRECTORY;
 use small_code::StableSort;
 
 use super::kept::{self, Kept};
@@ -90,6 +91,12 @@ impl DataDir {
             detach_mounts(&directory.join(name), kept)?;
         }
         let mut files = ownership::own_files(directory)?;
+        // Before their records, so that an interrupted removal still finds them.
+        let storage = directory.join("storage");
+        if files.contains(&Path::new("storage").join(OWNERS_DIRECTORY)) && !touches(&storage, kept) {
+            remove_pattern_volumes(&storage)?;
+        }
+
         files.stable_sort_by_key(|file| file == Path::new(RESTORE_MARKER));
         for file in files {
             remove_except(&directory.join(file), kept)?;
@@ -112,6 +119,25 @@ impl DataDir {
         }
         Ok(())
     }
+}
+
+/// Removes the volumes that a `pathPattern` has named, which only the kubelet's links tell from the user's files.
+fn remove_pattern_volumes(storage: &Path) -> Result<()> {
+    for record in kept::list(&storage.join(OWNERS_DIRECTORY))? {
+        let target = record.link_target().unwrap_or_default();
+        let Ok(relative) = target.strip_prefix("..") else { continue };
+        let volume = storage.join(relative);
+
+        let is_below_storage = relative.components().all(|part| matches!(part, Component::Normal(_)));
+        let parents = Vec::from_iter(volume.ancestors().skip(1).take_while(|parent| *parent != storage));
+        if volume == storage || !is_below_storage || parents.iter().any(|parent| parent.is_link()) {
+            continue;
+        }
+
+        remove_tree(&volume)?;
+        parents.into_iter().try_for_each(remove_if_empty)?;
+    }
+    Ok(())
 }
 
 /// Whether a path is a kept one, is below one, or leads to one.

@@ -22,8 +22,10 @@ const REMOVAL_HAS_BEGUN: &[u8] = b"1 uninstall\n";
 const DEFAULT_SNAPSHOTS: &str = "server/snapshots";
 /// The beginnings of the names of the store's own subdirectories. Users may keep snapshots in any other, as k3s does.
 const STORE_DIRECTORIES: [&str; 3] = ["damaged-", "lost+found", "replaced-"];
-/// Symlinks to the storage directories that were configured, and to the volumes in a StorageClass's `nodePath`.
-const VOLUME_LINKS: [&str; 2] = ["agent/storage-directories", "agent/node-path-volumes"];
+/// Symlinks to the storage directories that were configured, to the volumes in a StorageClass's `nodePath`, and to each `nodePath`
+/// with deleted volumes or those of a `pathPattern`.
+const VOLUME_LINKS: [&str; 3] =
+    ["agent/storage-directories", "agent/node-path-volumes", "agent/volume-bases"];
 /// With these, a restored node still notices that a volume's disk is not mounted.
 const VOLUME_DISKS: &str = "agent/known-mounts";
 const PASSPHRASE_FLAG: &str = "--etcd-snapshot-passphrase-file";
@@ -180,15 +182,18 @@ impl Kept {
         lines
     }
 
-    /// The directories of volumes and snapshots that lie elsewhere, and that no uninstall deletes.
-    pub fn outside_data_dir(&self) -> Kept {
-        let data_dir = real_path(&self.data_dir);
-        let outside = |directories: &[PathBuf]| {
-            Vec::from_iter(
-                directories.iter().filter(|directory| !real_path(directory).starts_with(&data_dir)).cloned(),
-            )
-        };
-        Kept { volumes: outside(&self.volumes), snapshots: outside(&self.snapshots), ..Kept::default() }
+    /// Only the directories of volumes and snapshots, by paths that outlast the symlinks in the data directory.
+    pub fn resolved(&self) -> Kept {
+        let resolve =
+            |directories: &[PathBuf]| Vec::from_iter(directories.iter().map(|path| real_path(path)));
+        Kept { volumes: resolve(&self.volumes), snapshots: resolve(&self.snapshots), ..Kept::default() }
+    }
+
+    /// Forgets the directories that are gone or empty.
+    pub fn remaining(mut self) -> Kept {
+        self.volumes.retain(|directory| !is_empty(directory));
+        self.snapshots.retain(|directory| !is_empty(directory));
+        self
     }
 }
 

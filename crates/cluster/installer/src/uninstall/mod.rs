@@ -40,7 +40,7 @@ use crate::service::{
     unit_name,
 };
 use crate::trial::Trial;
-use crate::{environment, openrc, units};
+use crate::{environment, installed, openrc, units};
 
 /// The prefix of Skiff's links and nftables tables.
 const PREFIX: &str = "skiff";
@@ -68,7 +68,7 @@ struct Installation {
 
 impl InstallationFlags {
     fn locate(&self) -> Result<Installation> {
-        self.complete(&units::installed_arguments()?.unwrap_or_default())
+        self.complete(&installed::installed_arguments()?.unwrap_or_default())
     }
 
     /// Takes what is not given from the arguments of the installed service, unless that has another data directory.
@@ -116,12 +116,8 @@ pub async fn run(flags: UninstallFlags, parse: ParseService) -> Result<()> {
     let on_disk = data_dir::DataDir::resolve(&data_dir)?;
     let (kept, _locks) =
         stop_and_save(&flags, &data_dir, parse).await.context("cannot uninstall; nothing was deleted")?;
-    let (kept, report) = if flags.delete_data {
-        (Kept::default(), kept.outside_data_dir().describe())
-    } else {
-        let report = kept.describe();
-        (kept, report)
-    };
+    let (mut report, found) = (kept.describe(), kept.resolved());
+    let kept = if flags.delete_data { Kept::default() } else { kept };
 
     managed_etcd::command::uninstall(&data_dir, !flags.keep_data).await?;
     remove_containers(&data_dir).await?;
@@ -138,6 +134,10 @@ pub async fn run(flags: UninstallFlags, parse: ParseService) -> Result<()> {
             .context("cannot remove the records of the data directory's disks")?;
         kept.begin_removal()?;
         on_disk.remove(&kept)?;
+    }
+    if flags.delete_data {
+        // Directories that the user has chosen are not erased, and may still have the cluster's keys.
+        report = found.remaining().describe();
     }
 
     remove_installed_files(Path::new("/"))?;

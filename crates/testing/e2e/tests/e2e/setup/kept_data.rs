@@ -56,7 +56,7 @@ fn an_uninstalled_cluster_comes_back_with_its_volumes() {
         "kept the volumes in /var/lib/skiff/storage…kept the snapshots in /var/lib/skiff/server/db/own",
     );
     let restore = report.lines().find(|line| line.contains("skiff snapshot restore")).expect("the way back");
-    server.run("cd /var/lib/skiff; ls server/snapshots/on-demand-* server/db/own/final-*; test ! -e server/tls; test ! -e agent/runtime");
+    server.run("cd /var/lib/skiff; ls server/db/own/on-demand-* server/db/own/final-*; test ! -e server/tls; test ! -e agent/runtime");
 
     // A new cluster starts empty, and leaves the files of the old one alone.
     install(&server, "");
@@ -70,6 +70,47 @@ fn an_uninstalled_cluster_comes_back_with_its_volumes() {
     server.wait_for(READ_ROWS, "only-copy");
 
     server.run("skiff uninstall --delete-data; test ! -e /var/lib/skiff");
+}
+
+#[test]
+fn volumes_of_a_path_pattern_are_named_when_kept_and_erased_on_request() {
+    let network = Cluster::machine("kept-patterns", Form::Server);
+    network.prepare();
+    let server = Host::start(&network, "server-1", "172.30.0.11");
+    install(&server, "--etcd-snapshot-dir /var/lib/skiff/own");
+
+    for (name, base) in [("inside", ""), ("outside", "nodePath: /var/lib/big")] {
+        let class = format!(
+            "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: {name}}}, provisioner: rancher.io/local-path,
+               volumeBindingMode: WaitForFirstConsumer, parameters: {{pathPattern: 'team/{{{{ .PVC.Name }}}}', {base}}}}}"
+        );
+        let user = [claim(&format!("storageClassName: {name}")), POD.to_owned()].join("\n---\n");
+        create(&server, &[&class, &user.replace(": db", &format!(": {name}"))]);
+        server.wait_for(&format!("skiff kubectl exec {name} -- touch /data/rows && echo written"), "written");
+    }
+
+    let report = server.run("skiff uninstall; ls /var/lib/skiff/storage/team/inside/rows");
+    assert_shows(&report, "kept the volumes in /var/lib/big…kept the volumes in /var/lib/skiff/storage");
+
+    install(&server, "--etcd-snapshot-dir /var/lib/skiff/own");
+    let report = server.run("skiff uninstall --delete-data; ls /var/lib/big/team/outside/rows");
+    assert_shows(&report, "kept the volumes in /var/lib/big…kept the snapshots in /var/lib/skiff/own");
+    server.run("test ! -e /var/lib/skiff/storage");
+}
+
+#[test]
+fn an_uninstall_finds_the_data_directory_wherever_the_service_has_it_from() {
+    let network = Cluster::machine("kept-elsewhere", Form::Server);
+    network.prepare();
+    let server = Host::start(&network, "server-1", "172.30.0.11");
+    server.run("echo 'data-dir: /var/lib/other' | cat /etc/skiff/config.yaml - >/etc/own.yaml");
+
+    for (variables, flags) in [("SKIFF_DATA_DIR=/var/lib/other", ""), ("", "--config /etc/own.yaml")] {
+        server.add_binary();
+        // The stand-in for systemd reads no environment file, and so passes on its own variables.
+        server.run(&format!("{variables} skiff install server --disable-agent {flags}"));
+        server.run("test -d /var/lib/other/server; skiff uninstall --delete-data; test ! -e /var/lib/other");
+    }
 }
 
 #[test]

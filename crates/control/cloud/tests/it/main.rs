@@ -5,6 +5,7 @@
 mod aws_annotations;
 mod aws_contract;
 mod aws_credentials;
+mod aws_routes;
 mod azure;
 mod cluster;
 mod cluster_name;

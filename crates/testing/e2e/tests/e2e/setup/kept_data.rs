@@ -56,7 +56,7 @@ fn an_uninstalled_cluster_comes_back_with_its_volumes() {
         "kept the volumes in /var/lib/skiff/storage…kept the snapshots in /var/lib/skiff/server/db/own",
     );
     let restore = report.lines().find(|line| line.contains("skiff snapshot restore")).expect("the way back");
-    server.run("cd /var/lib/skiff; ls server/db/own/on-demand-* server/db/own/final-*; test ! -e server/tls; test ! -e agent/runtime");
+    server.run("cd /var/lib/skiff; ls server/snapshots/on-demand-* server/db/own/final-*; test ! -e server/tls; test ! -e agent/runtime");
 
     // A new cluster starts empty, and leaves the files of the old one alone.
     install(&server, "");

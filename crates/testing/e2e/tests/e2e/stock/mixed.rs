@@ -141,7 +141,7 @@ pub fn works(cluster: &Cluster) {
 
 #[test]
 fn stock_components_on_skiffs_api_server() {
-    let cluster = machine("mixed");
+    let cluster = machine("mixed").with_runtime(Runtime::Containerd);
     let pki = cluster.kubeconfig();
     let pki = pki.parent().map(Path::display).expect("a folder");
     components::start_api_server(&cluster);

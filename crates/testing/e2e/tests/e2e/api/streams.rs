@@ -109,7 +109,7 @@ fn forwards(cluster: &Cluster, way: &str) {
     let line = format!(
         "{kubectl} port-forward -v=4 pod/web :8080 >{log} 2>&1 & forward=$!; \
          for i in $(seq 600); do port=$(sed -n 's/^Forwarding from 127.0.0.1:\\([0-9]*\\).*/\\1/p' {log}); [ -n \"$port\" ] && break; sleep 0.1; done; \
-         for i in $(seq 20); do curl -sS --fail --max-time 60 http://127.0.0.1:$port/ || {{ cat {log} >&2; exit 1; }}; done; kill $forward; wait $forward; true",
+         for i in $(seq 20); do curl -sS --fail --max-time 5 http://127.0.0.1:$port/ || {{ cat {log} >&2; exit 1; }}; done; kill $forward; wait $forward; true",
         log = log.display()
     );
     let stdout = cluster.inside(&line);

@@ -57,6 +57,7 @@ declare -A tests_of_part=(
     operations::renewal::
     operations::servers::three_servers_are_one
     operations::snapshots::a_snapshot_moves_through_s3
+    operations::volumes::imported::
     operations::volumes::repositories::
     setup::cluster_upgrade::every_failure
     setup::cluster_upgrade::self_test::

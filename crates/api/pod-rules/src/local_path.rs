@@ -70,6 +70,17 @@ pub fn is_local_path(volume: &PersistentVolume) -> bool {
     annotation(&volume.metadata, PROVISIONED_BY) == Some(PROVISIONER)
 }
 
+/// Whether the PV can be backed up, restored and moved. An imported one is static, so its directory is neither created nor removed,
+/// but it still names its node.
+pub fn has_movable_data(volume: &PersistentVolume) -> bool {
+    let is_imported = || {
+        annotation(&volume.metadata, PROVISIONED_BY).is_none()
+            && annotation(&volume.metadata, NODE).is_some()
+            && path(volume).is_some()
+    };
+    is_local_path(volume) || is_imported()
+}
+
 fn has_delete_policy(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref()) == Some("Delete")
 }

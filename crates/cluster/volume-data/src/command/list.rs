@@ -7,7 +7,9 @@ use api_machinery::terminal::escape;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ListParams;
+use pod_rules::local_path;
 use pod_rules::volume_status::{Protection, Status, status};
+use pod_rules::volumes::{PROVISIONER, annotation, is_bound};
 
 use super::deleted::Listing;
 use crate::protocol::describe_bytes;
@@ -63,6 +65,32 @@ fn describe_state(status: &Status) -> String {
     notes.join("; ")
 }
 
+/// Other volumes get a row too, or the list would suggest that all data is backed up.
+fn describe_claim(claim: &PersistentVolumeClaim, now: Timestamp) -> Option<[String; 7]> {
+    let [node, used, last_backup, notes] = match status(claim).filter(|status| !status.node.is_empty()) {
+        Some(status) => [
+            status.node.clone(),
+            status.used_bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
+            describe_last_backup(&status, now),
+            describe_state(&status),
+        ],
+        None if is_bound(claim)
+            && annotation(&claim.metadata, PROVISIONER) != Some(local_path::PROVISIONER) =>
+        {
+            ["<none>", "unknown", "never", "not a local-path volume"].map(str::to_owned)
+        }
+        // The controller has yet to report on it.
+        None if is_bound(claim) => ["<none>", "unknown", "unknown", ""].map(str::to_owned),
+        None => return None,
+    };
+
+    let ObjectKey { namespace, name } = ObjectKey::of(claim);
+    let claimed =
+        claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
+    let claimed = claimed.map(|size| size.0.clone()).unwrap_or_default();
+    Some([namespace.to_string(), name.to_string(), node, used, claimed, last_backup, notes])
+}
+
 pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -> Result<()> {
     let list = |api: Api<PersistentVolumeClaim>| async move { api.list(&ListParams::default()).await };
     let in_namespace = |namespace| list(Api::namespaced(context.client.clone(), namespace));
@@ -77,22 +105,7 @@ pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -
     };
 
     let now = context.clock.now();
-    let mut rows = Vec::new();
-    for claim in &claims.items {
-        let Some(status) = status(claim).filter(|status| !status.node.is_empty()) else { continue };
-        let ObjectKey { namespace, name } = ObjectKey::of(claim);
-        let claimed =
-            claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get("storage"));
-        rows.push([
-            namespace.to_string(),
-            name.to_string(),
-            status.node.clone(),
-            status.used_bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
-            claimed.map(|size| size.0.clone()).unwrap_or_default(),
-            describe_last_backup(&status, now),
-            describe_state(&status),
-        ]);
-    }
+    let rows = Vec::from_iter(claims.items.iter().filter_map(|claim| describe_claim(claim, now)));
 
     if !rows.is_empty() {
         print_table(["NAMESPACE", "PVC", "NODE", "USED", "CLAIMED", "LAST BACKUP", "NOTES"], &rows);

@@ -6,7 +6,7 @@ use api_client::ObjectKey;
 use api_client::informer::Informer;
 use instrumentation::{API_SERVER, Collector, Counter, Kind, Page};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
-use pod_rules::local_path::{NODE, is_local_path};
+use pod_rules::local_path::{NODE, has_movable_data};
 use pod_rules::volume_record::Record;
 use pod_rules::volume_status::Action;
 use pod_rules::volume_usage::Usage;
@@ -61,7 +61,7 @@ impl Collector for Volumes {
             let is_bound =
                 volume.status.as_ref().is_some_and(|status| status.phase.as_deref() == Some("Bound"));
             let (Some(claim), Ok(record), true) =
-                (claim_key(&volume), Record::of(&volume), is_bound && is_local_path(&volume))
+                (claim_key(&volume), Record::of(&volume), is_bound && has_movable_data(&volume))
             else {
                 continue;
             };

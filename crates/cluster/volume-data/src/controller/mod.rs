@@ -29,7 +29,7 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::cron::Schedule;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
-use pod_rules::local_path::{NODE, is_local_path};
+use pod_rules::local_path::{NODE, has_movable_data};
 use pod_rules::node_status::is_ready;
 use pod_rules::volume_record::Record;
 use pod_rules::volume_status::{self, Action, Outcome, REQUEST, Request, STATUS, Status};
@@ -155,7 +155,7 @@ impl Controller {
 
         let keys = queue.clone();
         volumes.on_change(move |change: Change<'_, PersistentVolume>| {
-            if is_local_path(change.latest()) {
+            if has_movable_data(change.latest()) {
                 keys.add(ObjectKey::of(&**change.latest()));
             }
         });
@@ -204,7 +204,7 @@ impl Controller {
     async fn reconcile_volume(&self, key: &ObjectKey) -> Result<Next> {
         // A job ends only once the cache has its writes, so it is read first.
         let running = self.slots.activity(&key.name);
-        let Some(volume) = self.environment.volumes.get(key).filter(|volume| is_local_path(volume)) else {
+        let Some(volume) = self.environment.volumes.get(key).filter(|volume| has_movable_data(volume)) else {
             return Ok(Next::Done);
         };
         let claim = plan::claim_key(&volume).and_then(|key| self.claims.get(&key));
@@ -278,7 +278,7 @@ impl Controller {
 
         let name = volumes::volume_name(&claim).unwrap_or_default();
         let volume = self.environment.volumes.get(&ObjectKey::new("", name));
-        if volume.is_some_and(|volume| is_local_path(&volume) && plan::is_claim_of(&claim, &volume)) {
+        if volume.is_some_and(|volume| has_movable_data(&volume) && plan::is_claim_of(&claim, &volume)) {
             return Ok(Next::Done);
         }
 

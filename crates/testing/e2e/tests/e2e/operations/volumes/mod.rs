@@ -2,6 +2,7 @@
 
 mod databases;
 mod faults;
+mod imported;
 mod moves;
 mod recovery;
 mod repositories;

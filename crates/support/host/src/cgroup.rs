@@ -139,7 +139,8 @@ impl Hierarchy {
         }
     }
 
-    fn has_processes(&self, group: &str) -> io::Result<bool> {
+    /// Whether the cgroup or one of its descendants has a process.
+    pub fn has_processes(&self, group: &str) -> io::Result<bool> {
         for root in self.roots()? {
             if !list_processes(&cgroup_directory(&root, group)?)?.is_empty() {
                 return Ok(true);

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use api_machinery::shell::ShellCommand;
+use host::cgroup::{Driver, Hierarchy};
 use host::damage::{self, FileError, Format};
 use host::mount::{LinuxMounts, Mounts as _};
 use offload::PathExt;
@@ -16,6 +17,7 @@ use crate::config::{Config, RuntimeKind};
 use crate::containerd::Layout;
 use crate::containerd_config::ContainerdAdditions;
 use crate::paths::agent_dir_in;
+use crate::podspec::PodCgroupNames;
 use crate::runtime_daemon::{DaemonError, write_private};
 
 const FILE: &str = "agent/container-runtime.json";
@@ -81,8 +83,8 @@ fn last_used_runtime(data_dir: &Path) -> Option<RuntimeKind> {
     }
 }
 
-/// The runtime that a node ran before. For a user who may not look, as in `skiff check-config`, the node counts as new.
-fn remembered_runtime(data_dir: &Path) -> Result<Option<RuntimeKind>, DaemonError> {
+/// What a node ran before. For a user who may not look, as in `skiff check-config`, the node counts as new.
+fn remembered_choice(data_dir: &Path) -> Result<Option<RuntimeChoice>, DaemonError> {
     use io::ErrorKind::{NotADirectory, PermissionDenied};
     match RuntimeChoice::read(data_dir) {
         // The checks of the data directory report both, with their remedies.
@@ -91,13 +93,13 @@ fn remembered_runtime(data_dir: &Path) -> Result<Option<RuntimeKind>, DaemonErro
         {
             Ok(None)
         }
-        choice => Ok(choice?.runtime),
+        choice => choice.map(Some),
     }
 }
 
 /// The runtime of a node without `--container-runtime`.
 pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonError> {
-    Ok(match remembered_runtime(&config.data_dir)? {
+    Ok(match remembered_choice(&config.data_dir)?.and_then(|choice| choice.runtime) {
         Some(remembered) => remembered,
         // No other runtime could apply them.
         None if ContainerdAdditions::has_drop_ins(&config.data_dir) => RuntimeKind::Containerd,
@@ -108,27 +110,56 @@ pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonErro
 /// Refuses to leave a runtime whose pods still run: each of them would run twice, on the same volumes.
 pub fn check_change(config: &Config) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&config.configured_data_dir)?;
-    let Some(previous) = remembered_runtime(&data_dir)? else { return Ok(()) };
-    let daemon = daemon_of(previous, &data_dir);
-
-    let is_unchanged = match config.managed_runtime() {
-        Some(kind) => kind == previous,
-        // Nodes have always been free to leave containerd for an external runtime.
-        None => previous == RuntimeKind::Containerd || runtime_socket(config) == daemon.socket,
-    };
-    if is_unchanged {
+    let Some(previous) = remembered_choice(&data_dir)? else { return Ok(()) };
+    let Some(socket) = previous.socket(&data_dir) else { return Ok(()) };
+    if is_same_socket(&socket, &runtime_socket(config)) {
         return Ok(());
     }
 
-    let name = daemon.name;
-    if has_running_pods(previous, &data_dir)
+    match (previous.runtime, previous.endpoint) {
+        (_, Some(endpoint)) => check_external_runtime_is_idle(config, &endpoint),
+        (Some(kind), None) if config.managed_runtime() != Some(kind) => {
+            check_runtime_is_idle(kind, &data_dir)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// `/var/run` is a link to `/run`.
+fn is_same_socket(first: &Path, second: &Path) -> bool {
+    let resolve = |path: &Path| host::paths::resolve(path).unwrap_or_else(|_| path.to_owned());
+    resolve(first) == resolve(second)
+}
+
+fn check_runtime_is_idle(kind: RuntimeKind, data_dir: &Path) -> anyhow::Result<()> {
+    let name = daemon_of(kind, data_dir).name;
+    if has_running_pods(kind, data_dir)
         .with_context(|| format!("cannot tell whether {name} has containers"))?
     {
         bail!(
             "cannot change the container runtime while {name} has containers. Run `{}` and start \
-             again, or keep --container-runtime {previous}",
+             again, or keep --container-runtime {kind}",
             ShellCommand::new("skiff stop").option("--data-dir", &data_dir.to_string_lossy())
         );
+    }
+    Ok(())
+}
+
+/// Whatever runs in the pods' cgroup is that runtime's, which may have had either cgroup driver.
+fn check_external_runtime_is_idle(config: &Config, socket: &Path) -> anyhow::Result<()> {
+    let endpoint = format!("unix://{}", socket.display());
+    let unknown = || format!("cannot tell whether the runtime at {endpoint} has containers");
+    let hierarchy = Hierarchy::detect().with_context(unknown)?;
+
+    for driver in [Driver::Cgroupfs, Driver::Systemd] {
+        let pods = PodCgroupNames::new(&config.cgroup_root, driver).kubepods();
+        if hierarchy.has_processes(&pods).with_context(unknown)? {
+            bail!(
+                "cannot change the container runtime while the one at {endpoint} has containers. Stop Skiff, run `{} rmp --all --force` \
+                 and start again, or keep that --container-runtime-endpoint",
+                ShellCommand::new("crictl").option("--runtime-endpoint", &endpoint)
+            );
+        }
     }
     Ok(())
 }

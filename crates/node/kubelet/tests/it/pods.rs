@@ -211,11 +211,23 @@ fn a_runtime_restart_loses_no_pod() {
             let pid = pid_of(container_id(&before));
             machine.stop().await;
 
+            let check_with = |machine: &Machine, endpoint: Option<&str>| {
+                let mut config = machine.config.clone();
+                config.runtime_endpoint = endpoint.map(Into::into);
+                kubelet::check_host(&config).map_err(|error| error.to_string())
+            };
+            let refusal = check_with(&machine, Some("/run/other.sock")).expect_err("the pod would run twice");
+            assert!(refusal.contains("has containers. Run `skiff stop"), "{refusal}");
+
             // The same daemon as an external runtime, which the kubelet does not restart.
             let runtime = kubelet::managed_runtime::daemon_of(machine.config.runtime_kind, &data);
             machine.config.runtime_endpoint = Some(runtime.socket.clone());
             machine.start();
             machine.node_ready(true).await;
+            let refusal = check_with(&machine, Some("/run/other.sock")).expect_err("the pod would run twice");
+            assert!(refusal.contains("rmp --all --force"), "{refusal}");
+            check_with(&machine, None).expect("it is the same daemon");
+
             let process = host::process::Identity::read(&runtime.pid_file).expect("it was noted");
             let arguments = process.arguments();
             process.kill().expect("killed");

@@ -6,9 +6,12 @@ use std::time::Duration;
 use api_client::{Api, Context};
 use import::k3s_uninstall;
 use k8s_openapi::api::core::v1::Node;
+use transport::retry::Backoff;
 
 /// How soon a script that k3s's installer has written anew is guarded, and a deleted link restored.
 const PROTECTION_INTERVAL: Duration = Duration::from_secs(10);
+/// The import or a server's start marks the Node, so a mark that is not there soon is unlikely to come.
+const IMPORT_CHECKS: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(5));
 
 /// Runs in the agent until shutdown, unless the machine has nothing of k3s.
 pub async fn protect(context: Context, node: String) {
@@ -18,8 +21,9 @@ pub async fn protect(context: Context, node: String) {
         }
 
         // The volumes of a k3s that was never imported are not Skiff's to move.
+        let mut backoff = IMPORT_CHECKS;
         while !is_imported(&context.client, &node).await {
-            tokio::time::sleep(PROTECTION_INTERVAL).await;
+            backoff.wait().await;
         }
 
         let mut last_failure = None;

@@ -104,13 +104,13 @@ async fn fall_back(
     call: &ResourceCall,
     error: &StoreError,
 ) -> Result<Freshness, ApiError> {
-    let failure = store_error(error.clone());
     let is_offered = registry.allows_stale_reads && matches!(error, StoreError::Unavailable(_));
     if !is_offered || call.info.verb == "deletecollection" || limits::is_system(&call.user) {
-        return Err(failure);
+        return Err(store_error(error.clone()));
     }
 
     let explained = |text: &str| {
+        let failure = store_error(error.clone());
         ApiError::new(failure.reason(), format!("{}. {text}", failure.message())).with_code(failure.code())
     };
     if !call.headers.contains_key(HEADER) {

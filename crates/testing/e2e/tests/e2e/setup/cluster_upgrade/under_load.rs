@@ -183,10 +183,12 @@ fn count_in_log(network: &Cluster, node: &str, line: &str) -> usize {
     network.kubectl(&format!("logs {}", pod_on(network, "client", node))).matches(line).count()
 }
 
-fn list_containers(network: &Cluster) -> String {
-    network.kubectl(
+/// Releases differ in the runtime's name before a container's ID.
+fn list_containers(network: &Cluster) -> Vec<String> {
+    let ids = network.kubectl(
         "get pods -l 'app in (web,client)' -o jsonpath='{.items[*].status.containerStatuses[*].containerID}'",
-    )
+    );
+    ids.split_whitespace().map(|id| id.split_once("://").expect("a container ID").1.to_owned()).collect()
 }
 
 fn every_write_is_stored(network: &Cluster) {

@@ -24,7 +24,7 @@ use pod_rules::deleted_volumes::DeletedVolume;
 use pod_rules::local_path;
 use pod_rules::path_pattern::PATTERN_PATH;
 use pod_rules::volume_record::{Owner, Sibling};
-use pod_rules::volume_usage::DiskName;
+use pod_rules::volume_usage::{DiskName, Resource};
 use pod_rules::volumes;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -94,8 +94,20 @@ enum Stage {
     Intact,
     /// An administrator has asked for its purge.
     Unwanted,
-    /// A purge has begun, or it never got its files.
-    Condemned,
+    /// A purge has begun.
+    Condemned(Cause),
+}
+
+/// Why an entry is purged.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// It never got its files, or has given them back.
+    Empty,
+    /// An earlier kubelet began the purge.
+    Unfinished,
+    Requested,
+    Expired,
+    Low(Resource),
 }
 
 impl Kept {
@@ -246,7 +258,8 @@ impl DeletedVolumes {
     fn is_last_resort(&self, base: &Path) -> io::Result<bool> {
         let device = host::mount::mount_containing(base)?.device;
         let is_low = matches!(self.evaluate(base, &device)?, Verdict::Low(_));
-        Ok(is_low && !self.state.lock().purgeable_on(&device).any(|kept| kept.stage != Stage::Condemned))
+        let is_whole = |kept: &Kept| !matches!(kept.stage, Stage::Condemned(_));
+        Ok(is_low && !self.state.lock().purgeable_on(&device).any(is_whole))
     }
 
     fn evaluate(&self, base: &Path, device: &str) -> io::Result<Verdict> {
@@ -284,15 +297,17 @@ impl DeletedVolumes {
             let entry = Entry::new(base, id);
             let (record, stage) = if entry.has_data()? {
                 (entry.read_record(), Stage::Intact)
+            } else if entry.is_condemned()? {
+                (entry.read_record(), Stage::Condemned(Cause::Unfinished))
             } else {
                 let since = earlier.get(id).copied().unwrap_or_else(Instant::now);
-                if since.elapsed() < CREATION_TIMEOUT && !entry.is_condemned()? {
+                if since.elapsed() < CREATION_TIMEOUT {
                     unfilled.insert(id.clone(), since);
                     continue;
                 }
                 (
                     Record::new(0, DeletedVolume { id: id.clone(), ..DeletedVolume::default() }),
-                    Stage::Condemned,
+                    Stage::Condemned(Cause::Empty),
                 )
             };
             found.push((
@@ -356,11 +371,16 @@ impl DeletedVolumes {
         Ok(self.state.lock().bytes_on(&device))
     }
 
+    /// Only for files that are gone.
     fn report_purge(&self, volume: &DeletedVolume, kind: EventType, when: &str) {
-        let DeletedVolume { namespace, claim, volume: name, is_copy, .. } = volume;
-        let what = if *is_copy { "an earlier copy" } else { "the files" };
-        let note = format!("Purged {what} of the deleted volume {name} of PVC {namespace}/{claim} {when}");
+        let note = format!("Purged {} {when}", describe_files(volume));
         tracing::info!("{note}");
         self.events.node_event(kind, "DeletedVolumePurged", note);
     }
+}
+
+fn describe_files(volume: &DeletedVolume) -> String {
+    let DeletedVolume { namespace, claim, volume: name, is_copy, .. } = volume;
+    let what = if *is_copy { "an earlier copy" } else { "the files" };
+    format!("{what} of the deleted volume {name} of PVC {namespace}/{claim}")
 }

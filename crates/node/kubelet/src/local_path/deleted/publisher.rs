@@ -75,7 +75,7 @@ impl DeletedVolumes {
 
     fn changed_annotations(&self, node: &Node) -> Map<String, Value> {
         let state = self.state.lock();
-        let mut listed = Vec::from_iter(state.kept.values().filter(|kept| kept.stage != Stage::Condemned));
+        let mut listed = Vec::from_iter(state.kept.values().filter(|kept| !matches!(kept.stage, Stage::Condemned(_))));
         listed.stable_sort_by_key(|kept| std::cmp::Reverse(kept.record.sequence));
         let report = Report::encode(listed.iter().map(|kept| kept.record.volume.clone()).collect());
 

@@ -14,7 +14,7 @@ use small_code::SpawnBoxed as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::space::Verdict;
-use super::{DeletedVolumes, Kept, Stage, directories};
+use super::{Cause, DeletedVolumes, Kept, Stage, describe_files, directories};
 
 /// How soon a disk that was mounted late is noticed, and a purge that failed is repeated.
 const SCAN_INTERVAL: Duration = Duration::from_secs(60);
@@ -26,14 +26,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// A disk that loses this much meanwhile has a writer, which cannot wait.
 const WRITER_BYTES: u64 = 16 << 20;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cause {
-    Unfinished,
-    Requested,
-    Expired,
-    Low(Resource),
-}
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
@@ -192,7 +184,7 @@ impl DeletedVolumes {
         let purge = |kept: &Kept, cause| Step::Purge(kept.record.volume.id.clone(), cause);
         for kept in state.purgeable_on(&device).filter(|kept| kept.base == base) {
             match kept.stage {
-                Stage::Condemned => return Ok(purge(kept, Cause::Unfinished)),
+                Stage::Condemned(cause) => return Ok(purge(kept, cause)),
                 Stage::Unwanted => return Ok(purge(kept, Cause::Requested)),
                 Stage::Intact if kept.age(now) >= RETENTION => return Ok(purge(kept, Cause::Expired)),
                 Stage::Intact => {}
@@ -223,10 +215,16 @@ impl DeletedVolumes {
                 });
             }
             Err(error) => {
-                let note = format!("Failed to purge the deleted volume {id} in {}: {error}", base.display());
+                let files = self.update(|state| {
+                    let kept = state.kept.get_mut(&id)?;
+                    kept.is_stuck = true;
+                    (cause != Cause::Empty).then(|| describe_files(&kept.record.volume))
+                });
+
+                let files = files.as_deref().unwrap_or("a deleted volume");
+                let note = format!("Failed to purge {files}, with the ID {id} in {}: {error}", base.display());
                 tracing::warn!("{note}");
                 self.events.node_event(EventType::Warning, "DeletedVolumeFailedPurge", note);
-                self.update(|state| state.kept.get_mut(&id).map(|kept| kept.is_stuck = true));
             }
         }
     }
@@ -245,12 +243,15 @@ impl DeletedVolumes {
         }
 
         kept.entry().condemn()?;
-        self.update(|state| state.kept.get_mut(id).map(|kept| kept.stage = Stage::Condemned));
+        self.update(|state| state.kept.get_mut(id).map(|kept| kept.stage = Stage::Condemned(cause)));
         drop(held);
+        kept.entry().erase()?;
 
         let volume = &kept.record.volume;
         match cause {
-            Cause::Unfinished => {}
+            Cause::Empty => {}
+            // The disk may have been low.
+            Cause::Unfinished => self.report_purge(volume, EventType::Warning, "as begun before a restart"),
             Cause::Requested => self.report_purge(volume, EventType::Normal, "on request"),
             Cause::Expired => self.report_purge(volume, EventType::Normal, "after seven days"),
             Cause::Low(resource) => {
@@ -259,8 +260,6 @@ impl DeletedVolumes {
                 self.report_purge(volume, EventType::Warning, &when);
             }
         }
-
-        kept.entry().erase()?;
         Ok(volume.bytes.unwrap_or(0))
     }
 

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use pod_rules::deleted_volumes::RETENTION;
 use serde_json::json;
 
-use super::purger::{Cause, Step};
+use super::purger::Step;
 use super::*;
 use crate::config::eviction::{Amount, Signal, Threshold};
 use crate::local_path::EvictingDisk;
@@ -128,7 +128,7 @@ async fn a_low_disk_loses_the_oldest_first() {
         .send_replace([(DiskName::NodeFs, EvictingDisk { device, state: Default::default() })].into());
 
     let oldest = volumes.find("pvc-3", None).expect("kept").0.id;
-    assert_eq!(next_purge(&volumes), Some((oldest, Cause::Low(pod_rules::volume_usage::Resource::Bytes))));
+    assert_eq!(next_purge(&volumes), Some((oldest, Cause::Low(Resource::Bytes))));
 }
 
 #[tokio::test(start_paused = true)]

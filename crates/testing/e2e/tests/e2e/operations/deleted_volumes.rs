@@ -319,3 +319,29 @@ fn a_purge_waits_for_its_disk_and_spares_what_another_node_is_deleting() {
     assert!(outcome.is_err(), "{outcome:?}");
     assert!(cluster.kubectl("get node skiff-node -o yaml").contains("purge.local-path.skiff.dev/"));
 }
+
+#[test]
+fn a_purge_that_fails_is_reported_as_that_and_as_done_only_when_it_is() {
+    let shop = Shop::start("purge-fails", "size=600m");
+    let cluster = &shop.0;
+    shop.create_claim("db", "local-path");
+    shop.run("db", "busybox mkdir /data/busy");
+    shop.delete("db");
+    shop.wait_for_deleted(&["db"]);
+
+    // No removal enters a mount.
+    let entry = cluster.inside(&format!("echo {}/storage/.deleted/*", cluster.data().display()));
+    let (_, id) = entry.rsplit_once('/').expect("a path");
+    cluster.inside(&format!("mount -t tmpfs busy {entry}/data/busy"));
+    cluster.kubectl(&format!("annotate node skiff-node purge.local-path.skiff.dev/{id}=wanted"));
+    shop.wait_for_event("DeletedVolumeFailedPurge", id);
+    assert_eq!(cluster.kubectl("get events -A --field-selector reason=DeletedVolumePurged -o name"), "");
+
+    // The next deletion has the directory read again, which otherwise takes a minute.
+    cluster.inside(&format!("umount {entry}/gone/busy"));
+    shop.create_claim("next", "local-path");
+    shop.run("next", "true");
+    shop.delete("next");
+    shop.wait_for_event("DeletedVolumePurged", "shop/db on request");
+    cluster.inside(&format!("test ! -e {entry}"));
+}

@@ -1,7 +1,8 @@
 //! The local-path volumes that were deleted, and whose files a node still keeps.
 //!
 //! A kubelet lists its own in an annotation of the Node, and the volume controller repeats those of a namespace on the Namespace,
-//! where its users can read them. Both are only reports: before files are returned, the controller asks the node itself.
+//! where its users can read them. An annotation has only the newest, and the kubelet serves the others at [`LIST_PATH`]. All are
+//! only reports: before files are returned, the controller asks the node itself.
 
 use std::time::Duration;
 
@@ -21,7 +22,11 @@ pub const PURGE: &str = "purge.local-path.skiff.dev/";
 pub const RETENTION: Duration = Duration::from_hours(7 * 24);
 const VERSION: u32 = 1;
 /// The limit of the annotation's value, which is enough for about 170 volumes. The oldest are left out.
-const MAX_BYTES: usize = 64 << 10;
+const MAX_ANNOTATION_BYTES: usize = 64 << 10;
+/// The kubelet's endpoint with a [`Report`]. A namespace may follow it, and then a PVC, to get only their volumes.
+pub const LIST_PATH: &str = "deleted-volumes";
+/// The limit of that response, which is enough for about 10,000 volumes.
+pub const MAX_LIST_BYTES: usize = 4 << 20;
 
 /// One directory of a deleted volume.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,51 +70,60 @@ pub struct DeletedVolume {
     /// What it holds, once that is measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
+    /// Whether its purge has been requested or has begun. It cannot come back, but some of its files may be left.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_being_purged: bool,
 }
 
 /// The deleted volumes of a node or of a namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Report {
     version: u32,
     /// Newest first.
     pub volumes: Vec<DeletedVolume>,
     /// How many more there are.
     pub omitted: usize,
+    /// Whether there may be yet more, on a disk that is not mounted or cannot be read.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unread_disk: bool,
 }
 
 impl Report {
-    /// The annotation's value; `None` without volumes.
-    pub fn encode(mut volumes: Vec<DeletedVolume>) -> Option<String> {
-        if volumes.is_empty() {
-            return None;
-        }
-        volumes.stable_sort_by_key(|volume| volume.kept_seconds);
+    /// One that lacks nothing.
+    pub fn new(volumes: Vec<DeletedVolume>) -> Report {
+        Report { version: VERSION, volumes, ..Report::default() }
+    }
 
-        let total = volumes.len();
+    /// Leaves out the oldest volumes beyond `max_bytes`.
+    pub fn encode(mut self, max_bytes: usize) -> String {
+        self.volumes.stable_sort_by_key(|volume| volume.kept_seconds);
+
+        let total = self.volumes.len();
         let mut length = 100;
-        volumes.retain(|volume| {
+        self.volumes.retain(|volume| {
             length += serde_json::to_string(volume).expect("it has no map").len() + 1;
-            length <= MAX_BYTES
+            length <= max_bytes
         });
 
-        let report = Report { version: VERSION, omitted: total - volumes.len(), volumes };
-        Some(serde_json::to_string(&report).expect("it has no map"))
+        self.omitted = self.omitted.saturating_add(total - self.volumes.len());
+        serde_json::to_string(&self).expect("it has no map")
+    }
+
+    /// `None` for another format.
+    pub fn decode(text: &str) -> Option<Report> {
+        serde_json::from_str::<Report>(text).ok().filter(|report| report.version == VERSION)
+    }
+
+    /// The annotation's value; `None` if there is nothing to say.
+    pub fn into_annotation(self) -> Option<String> {
+        (!self.volumes.is_empty() || self.has_unread_disk).then(|| self.encode(MAX_ANNOTATION_BYTES))
     }
 
     /// What an object's annotation lists. One of another format lists nothing.
     pub fn of(metadata: &ObjectMeta) -> Report {
-        let text = annotation(metadata, DELETED).filter(|text| text.len() <= MAX_BYTES);
-        let report = text.and_then(|text| serde_json::from_str::<Report>(text).ok());
-        report.filter(|report| report.version == VERSION).unwrap_or_default()
-    }
-
-    /// What a node lists. It cannot speak for another node.
-    pub fn of_node(node: &Node) -> Report {
-        let mut report = Report::of(&node.metadata);
-        for volume in &mut report.volumes {
-            volume.node = node.metadata.name.clone().unwrap_or_default();
-        }
-        report
+        let text = annotation(metadata, DELETED).filter(|text| text.len() <= MAX_ANNOTATION_BYTES);
+        text.and_then(Report::decode).unwrap_or_default()
     }
 }
 
@@ -135,17 +149,17 @@ mod tests {
 
         let volumes = Report::of(&node(text).metadata).volumes;
         assert_eq!((volumes[0].claim.as_str(), volumes[0].bytes), ("db", Some(8192)));
-        assert_eq!(Report::encode(volumes).as_deref(), Some(text));
+        assert_eq!(Report::new(volumes).into_annotation().as_deref(), Some(text));
     }
 
     #[test]
-    fn the_oldest_are_left_out_and_a_node_lists_only_its_own() {
-        let aged =
-            |kept_seconds| DeletedVolume { kept_seconds, node: "n2".to_owned(), ..DeletedVolume::default() };
-        let text = Report::encode((0..2000).rev().map(aged).collect()).expect("a report");
+    fn the_oldest_are_left_out_of_the_annotation_but_not_of_the_list() {
+        let aged = |kept_seconds| DeletedVolume { kept_seconds, ..DeletedVolume::default() };
+        let all = Report::new((0..2000).rev().map(aged).collect());
 
-        let report = Report::of_node(&node(&text));
+        let report = Report::of(&node(&all.clone().into_annotation().expect("a report")).metadata);
         assert!(report.omitted > 0 && report.omitted + report.volumes.len() == 2000);
-        assert_eq!((report.volumes[0].kept_seconds, report.volumes[0].node.as_str()), (0, "n1"));
+        assert_eq!(report.volumes[0].kept_seconds, 0);
+        assert_eq!(Report::decode(&all.encode(MAX_LIST_BYTES)).expect("a report").volumes.len(), 2000);
     }
 }

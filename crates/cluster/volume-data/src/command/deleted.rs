@@ -24,16 +24,20 @@ use tokio::time::Instant;
 use super::list::print_table;
 use super::request::{POLL_INTERVAL, Requester};
 use crate::node_reports;
-use crate::protocol::describe_bytes;
+use crate::protocol::{describe_bytes, describe_error};
 
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// What `--namespace-uid` takes for a volume whose namespace was not recorded.
 const UNKNOWN_UID: &str = "unknown";
 
 /// What the user may see.
+#[derive(Default)]
 pub struct Listing {
     volumes: Vec<DeletedVolume>,
-    omitted: usize,
+    /// Why there may be more.
+    gaps: Vec<String>,
+    /// Otherwise it is from Namespaces, which lag behind the nodes.
+    is_from_nodes: bool,
     /// The names and UIDs of the namespaces that exist.
     namespaces: Vec<(String, String)>,
 }
@@ -47,8 +51,9 @@ fn unless_forbidden<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
 }
 
 impl Listing {
-    /// From the Nodes, or else from the Namespace `own`. `None` if the user may read neither.
-    pub async fn read(context: &Context, own: &str) -> Result<Option<Listing>> {
+    /// From the Nodes, or else from the Namespace `own`. `None` if the user may read neither. It has at least the volumes of
+    /// `filter`, which is empty, a namespace, or a namespace and a PVC.
+    pub async fn read(context: &Context, own: &str, filter: &[&str]) -> Result<Option<Listing>> {
         let all = ListParams::default();
         let namespaces_api = Api::<Namespace>::all(context.client.clone());
         let namespaces = match unless_forbidden(namespaces_api.list(&all).await)? {
@@ -59,19 +64,61 @@ impl Listing {
             },
         };
 
-        let reports: Vec<Report> =
-            match unless_forbidden(Api::<Node>::all(context.client.clone()).list(&all).await)? {
-                Some(nodes) => node_reports::without_duplicates(&Vec::from_iter(&nodes.items)),
-                None => namespaces.iter().map(|namespace| Report::of(&namespace.metadata)).collect(),
-            };
+        let mut listing = Listing::default();
+        match unless_forbidden(Api::<Node>::all(context.client.clone()).list(&all).await)? {
+            Some(nodes) => listing.add_nodes(&context.client, &nodes.items, filter).await,
+            None => listing.add_namespaces(&namespaces, filter.first().copied()),
+        }
+
         let identify = |Namespace { metadata, .. }| {
             (metadata.name.unwrap_or_default(), metadata.uid.unwrap_or_default())
         };
-        Ok(Some(Listing {
-            omitted: reports.iter().map(|report| report.omitted).fold(0, usize::saturating_add),
-            volumes: reports.into_iter().flat_map(|report| report.volumes).collect(),
-            namespaces: namespaces.into_iter().map(identify).collect(),
-        }))
+        listing.namespaces = namespaces.into_iter().map(identify).collect();
+        Ok(Some(listing))
+    }
+
+    async fn add_nodes(&mut self, client: &kube::Client, nodes: &[Node], filter: &[&str]) {
+        let mut lists = Vec::new();
+        for node in nodes {
+            let name = node.metadata.name.as_deref().unwrap_or_default();
+            let (report, advice) = match node_reports::read(client, node, filter).await {
+                Ok(report) => (report, "pass -n to list one namespace".to_owned()),
+                Err(error) => (Report::of(&node.metadata), describe_error(&error)),
+            };
+
+            if report.omitted > 0 {
+                self.gaps.push(format!("{} older deleted volumes of node {name} are not listed: {advice}", report.omitted));
+            }
+            if report.has_unread_disk {
+                self.gaps.push(format!(
+                    "node {name} has a disk that is not mounted or cannot be read, whose deleted volumes are not listed"
+                ));
+            }
+            lists.push((name, report.volumes));
+        }
+
+        self.volumes = node_reports::join(lists);
+        self.is_from_nodes = true;
+    }
+
+    fn add_namespaces(&mut self, namespaces: &[Namespace], only: Option<&str>) {
+        for Namespace { metadata, .. } in namespaces {
+            let name = metadata.name.as_deref().unwrap_or_default();
+            let Report { volumes, omitted, .. } = Report::of(metadata);
+            if omitted > 0 && only.is_none_or(|only| only == name) {
+                self.gaps.push(format!(
+                    "{omitted} older deleted volumes of namespace {name} are listed only for administrators; \
+                     `skiff history --revert` of their PVCs finds them too"
+                ));
+            }
+            self.volumes.extend(volumes);
+        }
+    }
+
+    fn print_gaps(&self) {
+        for gap in &self.gaps {
+            eprintln!("Note: {}.", escape(gap));
+        }
     }
 
     fn is_of_current_namespace(&self, volume: &DeletedVolume) -> bool {
@@ -87,7 +134,9 @@ impl Listing {
         let describe = |volume: &DeletedVolume| {
             let left = RETENTION.as_secs().saturating_sub(volume.kept_seconds);
             let mut notes = Vec::from_iter(volume.is_copy.then(|| "an earlier copy".to_owned()));
-            if !self.is_of_current_namespace(volume) {
+            if volume.is_being_purged {
+                notes.push("being purged".to_owned());
+            } else if !self.is_of_current_namespace(volume) {
                 notes.push(format!("needs --namespace-uid {}", namespace_uid(volume)));
             }
             [
@@ -114,12 +163,7 @@ impl Listing {
                 &rows,
             );
         }
-        if self.omitted > 0 {
-            eprintln!(
-                "Note: {} older deleted volumes are not listed. `skiff history --revert` still finds them.",
-                self.omitted
-            );
-        }
+        self.print_gaps();
         !rows.is_empty()
     }
 
@@ -131,13 +175,19 @@ impl Listing {
         };
         let of_claim =
             self.volumes.iter().filter(|volume| volume.namespace == namespace && volume.claim == claim);
+        let of_claim = Vec::from_iter(of_claim);
 
-        match of_claim.filter(is_wanted).collect::<Vec<_>>()[..] {
+        match of_claim.iter().copied().filter(is_wanted).collect::<Vec<_>>()[..] {
             [only] => Ok(only),
-            [] if self.omitted > 0 => bail!(
-                "no node lists such a deleted volume of PVC {namespace}/{claim}, but {} older ones are kept and not listed; \
-                 `skiff history pvc/{claim} -n {namespace} --revert` still finds them",
-                self.omitted
+            [] if !of_claim.is_empty() => bail!(
+                "PVC {namespace}/{claim} has only earlier copies or other deleted volumes; choose one from `skiff volume list` with --id"
+            ),
+            [] if !self.gaps.is_empty() => bail!(
+                "no deleted volume of PVC {namespace}/{claim} is listed, but {}",
+                escape(&self.gaps.join("; and "))
+            ),
+            [] if !self.is_from_nodes => bail!(
+                "the namespace lists no deleted volume of PVC {namespace}/{claim}; only an administrator sees all that the nodes keep"
             ),
             [] => bail!(
                 "no node keeps such a deleted volume of PVC {namespace}/{claim}; see `skiff volume list`"
@@ -154,8 +204,8 @@ fn namespace_uid(volume: &DeletedVolume) -> &str {
     if volume.namespace_uid.is_empty() { UNKNOWN_UID } else { &volume.namespace_uid }
 }
 
-async fn read_listing(context: &Context, namespace: &str) -> Result<Listing> {
-    let listing = Listing::read(context, namespace).await?;
+async fn read_listing(context: &Context, namespace: &str, claim: &str) -> Result<Listing> {
+    let listing = Listing::read(context, namespace, &[namespace, claim]).await?;
     listing.with_context(|| {
         format!("finding deleted volumes requires permission to get the Namespace {namespace}")
     })
@@ -169,8 +219,9 @@ pub async fn undelete(
     new_name: Option<&str>,
     mut request: Request,
 ) -> Result<()> {
-    let listing = read_listing(context, namespace).await?;
+    let listing = read_listing(context, namespace, source).await?;
     let deleted = listing.choose(namespace, source, request.deleted.as_deref())?;
+    ensure!(!deleted.is_being_purged, "the files of PVC {namespace}/{source} are being purged");
     ensure!(
         request.namespace_uid.is_some() || listing.is_of_current_namespace(deleted),
         "the volume may be of an earlier namespace {namespace}, which may have been another team's. If this one is to get it, an \
@@ -216,7 +267,7 @@ pub async fn undelete(
 
 /// Has the node erase the files, and waits until it has.
 pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&str>) -> Result<()> {
-    let listing = read_listing(context, namespace).await?;
+    let listing = read_listing(context, namespace, claim).await?;
     let DeletedVolume { id, node, .. } = listing.choose(namespace, claim, id)?;
     ensure!(is_dns1123_label(id).is_empty(), "node {} has listed an invalid ID", escape(node));
 
@@ -228,7 +279,9 @@ pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&
     loop {
         let current = nodes.get(node).await?;
         if !deleted_volumes::purge_requests(&current).any(|requested| requested == id) {
-            let is_listed = Report::of_node(&current).volumes.iter().any(|volume| volume.id == *id);
+            let report = node_reports::read(&context.client, &current, &[namespace, claim]).await;
+            let report = report.with_context(|| format!("cannot confirm the purge with node {node}"))?;
+            let is_listed = report.volumes.iter().any(|volume| volume.id == *id);
             ensure!(!is_listed, "the request was withdrawn, and node {node} still keeps the files");
             println!("purged the deleted volume {id} of PVC {namespace}/{claim} on node {node}");
 
@@ -241,6 +294,7 @@ pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&
                     "Note: node {node} keeps other files of this PVC; to purge them too, pass --id {id}."
                 );
             }
+            listing.print_gaps();
             return Ok(());
         }
 

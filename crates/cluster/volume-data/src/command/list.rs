@@ -112,7 +112,7 @@ pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -
     }
 
     let only = if let Scope::Only(namespace) = scope { Some(namespace) } else { None };
-    let has_deleted = match Listing::read(context, own_namespace).await? {
+    let has_deleted = match Listing::read(context, own_namespace, only.as_slice()).await? {
         Some(listing) => listing.print(context, only, !rows.is_empty()),
         None => {
             eprintln!("Note: deleted volumes are listed only with permission to get the Namespace.");

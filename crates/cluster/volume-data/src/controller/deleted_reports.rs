@@ -13,11 +13,20 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::node_reports;
+use crate::protocol::describe_error;
 
 /// The changes within this time are written together.
 const DELAY: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 const DAY_SECONDS: u64 = 24 * 60 * 60;
+
+/// What a node keeps.
+#[derive(Default)]
+struct List {
+    /// The node's annotation when it was read; `None` if that has failed.
+    read_for: Option<String>,
+    volumes: Vec<DeletedVolume>,
+}
 
 /// Never returns. `nodes` has synced.
 pub async fn run(context: &Context, nodes: &Informer<Node>) {
@@ -37,14 +46,17 @@ pub async fn run(context: &Context, nodes: &Informer<Node>) {
     namespaces.on_change(move |_: Change<'_, Namespace>| namespace_changed.send_replace(()));
     namespaces.synced().await;
 
+    let mut lists = BTreeMap::new();
     loop {
         changed.mark_unchanged();
-        let mut by_namespace = volumes_by_namespace(nodes);
-        let mut has_failed = false;
+        lists = read_lists(&context.client, nodes, lists).await;
+        let mut by_namespace = volumes_by_namespace(&lists);
+        let mut has_failed = lists.values().any(|list| list.read_for.is_none());
         for namespace in namespaces.list() {
             let name = namespace.metadata.name.clone().unwrap_or_default();
             let uid = namespace.metadata.uid.clone().unwrap_or_default();
-            let report = by_namespace.remove(&(name.clone(), uid.clone())).and_then(Report::encode);
+            let volumes = by_namespace.remove(&(name.clone(), uid.clone()));
+            let report = Report::new(volumes.unwrap_or_default()).into_annotation();
             if report.as_deref() == annotation(&namespace.metadata, DELETED)
                 || namespace.metadata.deletion_timestamp.is_some()
             {
@@ -66,12 +78,38 @@ pub async fn run(context: &Context, nodes: &Informer<Node>) {
     }
 }
 
+/// By node. Only a node whose annotation has changed is asked again.
+async fn read_lists(
+    client: &kube::Client,
+    nodes: &Informer<Node>,
+    mut earlier: BTreeMap<String, List>,
+) -> BTreeMap<String, List> {
+    let mut lists = BTreeMap::new();
+    for node in nodes.list() {
+        let Some(annotated) = annotation(&node.metadata, DELETED) else { continue };
+        let name = node.metadata.name.clone().unwrap_or_default();
+        let mut list = earlier.remove(&name).unwrap_or_default();
+
+        if list.read_for.as_deref() != Some(annotated) {
+            list = match node_reports::read(client, &node, &[]).await {
+                Ok(report) => List { read_for: Some(annotated.to_owned()), volumes: report.volumes },
+                Err(error) => {
+                    let error = describe_error(&error);
+                    tracing::warn!(error, node = name, "failed to read a node's older deleted volumes; retrying");
+                    List { read_for: None, volumes: Report::of(&node.metadata).volumes }
+                }
+            };
+        }
+        lists.insert(name, list);
+    }
+    lists
+}
+
 /// By the name and the UID of their namespace.
-fn volumes_by_namespace(nodes: &Informer<Node>) -> BTreeMap<(String, String), Vec<DeletedVolume>> {
+fn volumes_by_namespace(lists: &BTreeMap<String, List>) -> BTreeMap<(String, String), Vec<DeletedVolume>> {
     let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
-    let nodes = nodes.list();
-    let reports = node_reports::without_duplicates(&Vec::from_iter(nodes.iter().map(AsRef::as_ref)));
-    for mut volume in reports.into_iter().flat_map(|report| report.volumes) {
+    let lists = lists.iter().map(|(node, list)| (node.as_str(), list.volumes.clone()));
+    for mut volume in node_reports::join(lists.collect()) {
         // Each write of a Namespace is in its history, so the age changes only once a day. It never promises too much.
         volume.kept_seconds = (volume.kept_seconds / DAY_SECONDS + 1).saturating_mul(DAY_SECONDS);
         by_namespace

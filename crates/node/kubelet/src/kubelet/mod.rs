@@ -602,6 +602,7 @@ impl Kubelet {
             user_namespaced: self.user_namespaced.clone(),
             version: self.config.version.clone(),
             config: Arc::new(self.config.to_configz()),
+            deleted_volumes: self.deleted_volumes.clone(),
             volume_sessions: self.session_handler.clone().map(|handler| (handler, self.node_volumes())),
         };
 

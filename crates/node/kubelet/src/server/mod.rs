@@ -52,6 +52,7 @@ use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
 use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
+use crate::local_path::DeletedVolumes;
 use crate::volume_sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
 use crate::worker_registry::WorkerRegistry;
 
@@ -98,6 +99,7 @@ pub(crate) struct ServerState {
     pub version: String,
     /// The configuration as `/configz` shows it.
     pub config: Arc<serde_json::Value>,
+    pub deleted_volumes: Arc<DeletedVolumes>,
     /// `None` in a kubelet that runs alone.
     pub volume_sessions: Option<(Arc<dyn SessionHandler>, NodeVolumes)>,
 }

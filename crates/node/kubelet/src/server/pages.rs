@@ -11,6 +11,7 @@ use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use instrumentation::Component;
 use k8s_openapi::api::core::v1::Pod;
+use pod_rules::deleted_volumes::{LIST_PATH, MAX_LIST_BYTES};
 use serde_json::{Value, json};
 use tokio_util::io::ReaderStream;
 
@@ -39,6 +40,7 @@ pub(super) enum Page<'a> {
     ProbeMetrics,
     Slis,
     Config,
+    DeletedVolumes { namespace: Option<&'a str>, claim: Option<&'a str> },
     NodeLogs(PathBuf),
 }
 
@@ -65,6 +67,9 @@ impl<'a> Page<'a> {
             ["metrics", "probes"] => Page::ProbeMetrics,
             ["metrics", "slis"] => Page::Slis,
             ["configz"] => Page::Config,
+            [LIST_PATH, rest @ ..] if rest.len() <= 2 => {
+                Page::DeletedVolumes { namespace: rest.first().copied(), claim: rest.get(1).copied() }
+            }
             ["logs", rest @ ..] => Page::NodeLogs(rest.iter().collect()),
             _ => return None,
         })
@@ -110,6 +115,10 @@ pub(super) async fn serve(
             Ok(prometheus_response(Component::Kubelet.slis_page().text()))
         }
         Page::Config => json_response(&json!({"kubeletconfig": server.config})),
+        Page::DeletedVolumes { namespace, claim } => {
+            let report = server.deleted_volumes.report(*namespace, *claim);
+            Ok(text_response(StatusCode::OK, report.encode(MAX_LIST_BYTES)))
+        }
         Page::NodeLogs(path) if server.endpoints.log_query => query_node_logs(path, query).await,
         Page::NodeLogs(path) => node_log(Path::new(NODE_LOGS), path).await,
     }

@@ -6,20 +6,48 @@ use std::time::Duration;
 use api_client::informer::{Change, Informer};
 use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::Node;
-use pod_rules::deleted_volumes::{DELETED, PURGE, Report, purge_requests};
+use pod_rules::deleted_volumes::{DELETED, DeletedVolume, PURGE, Report, purge_requests};
 use pod_rules::volumes::annotation;
 use serde_json::{Map, Value, json};
 use small_code::StableSort;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{DeletedVolumes, FIRST_SCAN_TIMEOUT, Stage};
+use super::{Cause, DeletedVolumes, FIRST_SCAN_TIMEOUT, Kept, Stage, State};
 
 /// The changes within this time are published together.
 const DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
+impl State {
+    fn are_all_read(&self) -> bool {
+        self.bases.values().all(|base| base.device.is_some() && !base.lacks_disk)
+    }
+
+    /// A volume is listed for as long as any of its files may be left.
+    fn report(&self, is_wanted: &dyn Fn(&DeletedVolume) -> bool) -> Report {
+        let mut listed = Vec::from_iter(self.kept.values());
+        listed.retain(|kept| kept.stage != Stage::Condemned(Cause::Empty) && is_wanted(&kept.record.volume));
+        listed.stable_sort_by_key(|kept| std::cmp::Reverse(kept.record.sequence));
+
+        let describe = |kept: &Kept| DeletedVolume {
+            is_being_purged: kept.stage != Stage::Intact,
+            ..kept.record.volume.clone()
+        };
+        let mut report = Report::new(listed.into_iter().map(describe).collect());
+        report.has_unread_disk = !self.are_all_read();
+        report
+    }
+}
+
 impl DeletedVolumes {
+    /// All volumes, or those of a namespace, or of one of its PVCs. Does not block.
+    pub fn report(&self, namespace: Option<&str>, claim: Option<&str>) -> Report {
+        self.state.lock().report(&|volume| {
+            namespace.is_none_or(|name| name == volume.namespace) && claim.is_none_or(|name| name == volume.claim)
+        })
+    }
+
     /// Runs until shutdown. `own_node` watches this Node.
     pub async fn publish(self: Arc<Self>, own_node: Informer<Node>, name: String) {
         let (node_changed, mut node_changes) = watch::channel(());
@@ -75,9 +103,7 @@ impl DeletedVolumes {
 
     fn changed_annotations(&self, node: &Node) -> Map<String, Value> {
         let state = self.state.lock();
-        let mut listed = Vec::from_iter(state.kept.values().filter(|kept| !matches!(kept.stage, Stage::Condemned(_))));
-        listed.stable_sort_by_key(|kept| std::cmp::Reverse(kept.record.sequence));
-        let report = Report::encode(listed.iter().map(|kept| kept.record.volume.clone()).collect());
+        let report = state.report(&|_| true).into_annotation();
 
         let mut annotations = Map::new();
         if report.as_deref() != annotation(&node.metadata, DELETED) {
@@ -86,7 +112,7 @@ impl DeletedVolumes {
 
         // The removal of a request says that the files are gone. An unknown ID may be in a directory that has not been read,
         // or on a disk that is not mounted.
-        let are_all_read = state.bases.values().all(|base| base.device.is_some() && !base.lacks_disk);
+        let are_all_read = state.are_all_read();
         let done = purge_requests(node)
             .filter(|id| !state.kept.contains_key(*id) && (are_all_read || state.purged.contains(*id)));
         annotations.extend(done.map(|id| (format!("{PURGE}{id}"), Value::Null)));

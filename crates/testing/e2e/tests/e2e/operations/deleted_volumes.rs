@@ -336,6 +336,8 @@ fn a_purge_that_fails_is_reported_as_that_and_as_done_only_when_it_is() {
     cluster.kubectl(&format!("annotate node skiff-node purge.local-path.skiff.dev/{id}=wanted"));
     shop.wait_for_event("DeletedVolumeFailedPurge", id);
     assert_eq!(cluster.kubectl("get events -A --field-selector reason=DeletedVolumePurged -o name"), "");
+    until(30, "it stays listed", || shop.admin("volume list").expect("a list").contains("being purged"));
+    assert_refused(shop.admin("volume undelete db"), "being purged");
 
     // The next deletion has the directory read again, which otherwise takes a minute.
     cluster.inside(&format!("umount {entry}/gone/busy"));
@@ -344,4 +346,39 @@ fn a_purge_that_fails_is_reported_as_that_and_as_done_only_when_it_is() {
     shop.delete("next");
     shop.wait_for_event("DeletedVolumePurged", "shop/db on request");
     cluster.inside(&format!("test ! -e {entry}"));
+}
+
+#[test]
+fn each_of_500_deleted_volumes_is_listed_and_can_be_brought_back_or_purged() {
+    let shop = Shop::start("many-deleted", "size=600m");
+    let cluster = &shop.0;
+    for claim in ["kept", "purged"] {
+        shop.create_claim(claim, "local-path");
+        shop.run(claim, "echo rows >/data/file");
+        shop.delete(claim);
+    }
+
+    // 500 newer ones of an earlier namespace, which the node finds at the next deletion.
+    let shelf = format!("{}/storage/.deleted", cluster.data().display());
+    cluster.inside(&format!(
+        r#"cd {shelf}; record=$(cat $(grep -l '"kept"' */record.json)); for n in $(seq 1000 1499); do mkdir -p copied$n/data; echo "$record" |
+           sed -E "s/\"kept\"/\"old-$n\"/; s/(sequence\":)[0-9]+/\1$n/; s/(namespaceUid\":\"|pvc-)..../\1$n/g" >copied$n/record.json; done"#
+    ));
+    shop.create_claim("last", "local-path");
+    shop.run("last", "true");
+    shop.delete("last");
+
+    let count = |list: Result<String, String>| list.expect("a list").matches(" skiff-node ").count();
+    until(60, "the administrator sees all", || count(shop.admin("volume list")) == 503);
+    until(60, "the team sees its own", || count(shop.team("volume list")) == 3);
+    assert!(!cluster.kubectl("get node skiff-node -o yaml").contains(r#""kept""#), "the annotation is full");
+
+    shop.team("volume undelete kept").expect("brought back");
+    shop.create_pod("kept");
+    assert_eq!(shop.run("kept", "cat /data/file"), "rows");
+    for claim in ["purged", "old-1000"] {
+        shop.admin(&format!("volume purge {claim}")).expect("purged");
+        assert_refused(shop.admin(&format!("volume purge {claim}")), "no node keeps");
+    }
+    assert_eq!(cluster.inside(&format!("ls {shelf} | wc -l")), "500");
 }

@@ -52,6 +52,9 @@ pub struct DeletedVolume {
     pub class: String,
     /// The PV's capacity.
     pub capacity: String,
+    /// What its PVC requested, if that was less.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub smaller_request: Option<String>,
     /// The PV's access modes.
     pub access_modes: Vec<String>,
     /// Whether the PV was of the type `hostPath`.
@@ -73,6 +76,13 @@ pub struct DeletedVolume {
     /// Whether its purge has been requested or has begun. It cannot come back, but some of its files may be left.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_being_purged: bool,
+}
+
+impl DeletedVolume {
+    /// The least that a PVC must request to get it, so that quotas count it as before.
+    pub fn least_request(&self) -> &str {
+        self.smaller_request.as_deref().unwrap_or(&self.capacity)
+    }
 }
 
 /// The deleted volumes of a node or of a namespace.

@@ -4,11 +4,11 @@
 //! before it touches a directory, and only administrators can write it.
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{PersistentVolume, VolumeNodeAffinity};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, VolumeNodeAffinity};
 use serde::{Deserialize, Serialize};
 
 use crate::volume_status::{Action, Backup, Failure, Outcome};
-use crate::volumes::annotation;
+use crate::volumes::{self, annotation};
 
 /// The PV annotation with a [`Record`].
 pub const RECORD: &str = "volume.skiff.dev/record";
@@ -72,6 +72,31 @@ pub struct Owner {
     /// Whether it is a generic ephemeral volume, whose files are not kept.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_ephemeral: bool,
+    /// Set if it requests less than the PV's capacity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub smaller_request: Option<SmallerRequest>,
+}
+
+/// A PVC's request that is smaller than its PV, as after an administrator has bound the two. Quotas count only the request.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SmallerRequest {
+    /// What the PVC requests.
+    pub requested: String,
+    /// The PV's capacity. The request does not hold for another, or an expansion just before the deletion would be free.
+    pub capacity: String,
+}
+
+impl SmallerRequest {
+    /// `None` if the PVC requests all of the PV.
+    pub fn of(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<SmallerRequest> {
+        if volumes::requested_size(claim) >= volumes::capacity(volume) {
+            return None;
+        }
+
+        let requested = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?.get("storage")?;
+        let capacity = volume.spec.as_ref()?.capacity.as_ref()?.get("storage")?;
+        Some(SmallerRequest { requested: requested.0.clone(), capacity: capacity.0.clone() })
+    }
 }
 
 impl Owner {

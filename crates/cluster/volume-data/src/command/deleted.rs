@@ -249,7 +249,7 @@ pub async fn undelete(
     } else {
         deleted.volume.clone()
     };
-    let requests = Some([("storage".to_owned(), Quantity(deleted.capacity.clone()))].into());
+    let requests = Some([("storage".to_owned(), Quantity(deleted.least_request().to_owned()))].into());
     let spec = PersistentVolumeClaimSpec {
         access_modes: Some(deleted.access_modes.clone()),
         resources: Some(VolumeResourceRequirements { requests, limits: None }),

@@ -213,7 +213,7 @@ impl Controller {
         // Not earlier, or the write would conflict with those of the binding. It brings another reconcile.
         if let Some(claim) = claim.as_deref().filter(|claim| volumes::is_bound(claim))
             && undelete::is_owner_outdated(&volume, claim)
-            && undelete::record_owner(&self.environment.context.client, &key.name, claim).await?
+            && undelete::record_owner(&self.environment.context.client, &volume, claim).await?
         {
             return Ok(Next::Done);
         }

@@ -11,11 +11,12 @@ use controllers::local_path::{VOLUME_TYPE, default_class, is_valid_node_path, pl
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use kube::api::PostParams;
 use pod_rules::deleted_volumes::DeletedVolume;
 use pod_rules::local_path::{self, SIZE_ENFORCED, directory_name};
 use pod_rules::path_pattern::{self, PATTERN_PATH};
-use pod_rules::volume_record::{Operation, Owner, Place, RECORD, Record};
+use pod_rules::volume_record::{Operation, Owner, Place, RECORD, Record, SmallerRequest};
 use pod_rules::volume_status::{Action, Outcome, Request, restored_volume_name};
 use pod_rules::volumes;
 
@@ -39,11 +40,17 @@ pub enum Creation {
 
 /// Whether the volume's record lacks something about its PVC.
 pub fn is_owner_outdated(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
-    Owner::of(volume).is_none_or(|owner| owner.is_ephemeral != local_path::is_ephemeral(&claim.metadata))
+    Owner::of(volume).is_none_or(|owner| {
+        owner.is_ephemeral != local_path::is_ephemeral(&claim.metadata)
+            || owner.smaller_request != SmallerRequest::of(claim, volume)
+    })
 }
 
-/// `None` if the PVC is gone.
-async fn read_owner(client: &kube::Client, claim: &PersistentVolumeClaim) -> Result<Option<Owner>> {
+/// With the PVC as it is now, and without what depends on the PV. `None` if the PVC is gone.
+async fn read_owner(
+    client: &kube::Client,
+    claim: &PersistentVolumeClaim,
+) -> Result<Option<(Owner, PersistentVolumeClaim)>> {
     let key = ObjectKey::of(claim);
     let Some(namespace) = Api::<Namespace>::all(client.clone()).get_opt(&key.namespace).await? else {
         return Ok(None);
@@ -52,25 +59,34 @@ async fn read_owner(client: &kube::Client, claim: &PersistentVolumeClaim) -> Res
     // The PVC has existed before and after that read, so it was of its own namespace, and not of a later one.
     let current =
         Api::<PersistentVolumeClaim>::namespaced(client.clone(), &key.namespace).get_opt(&key.name).await?;
-    Ok(current.filter(|current| current.metadata.uid == claim.metadata.uid).map(|current| Owner {
+    let Some(current) = current.filter(|current| current.metadata.uid == claim.metadata.uid) else {
+        return Ok(None);
+    };
+
+    let owner = Owner {
         is_ephemeral: local_path::is_ephemeral(&current.metadata),
-        claim_uid: current.metadata.uid.unwrap_or_default(),
+        claim_uid: current.metadata.uid.clone().unwrap_or_default(),
         namespace_uid: namespace.metadata.uid.unwrap_or_default(),
-    }))
+        smaller_request: None,
+    };
+    Ok(Some((owner, current)))
 }
 
 /// Returns whether it has written the PV.
 pub async fn record_owner(
     client: &kube::Client,
-    volume: &str,
+    volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
 ) -> Result<bool> {
-    let Some(owner) = read_owner(client, claim).await? else { return Ok(false) };
+    let Some((mut owner, current)) = read_owner(client, claim).await? else { return Ok(false) };
+    // An expansion raises the request first. So the PVC must be read after the PV, or its request would only seem smaller.
+    owner.smaller_request = SmallerRequest::of(&current, volume);
+
     let change = |_: &mut PersistentVolume, record: &mut Record| {
         record.owner = Some(owner.clone());
         Ok(())
     };
-    record::update(client, volume, &change).await.map(|_| true)
+    record::update(client, &ObjectKey::of(volume).name, &change).await.map(|_| true)
 }
 
 /// Whether a PVC in this namespace may get these files. Admission leaves `namespace_uid` to administrators.
@@ -99,7 +115,7 @@ async fn find(
         .await
         .with_context(|| format!("node {node} does not respond"))??;
 
-    let owner = read_owner(client, claim).await?.context("the PVC was deleted")?;
+    let (owner, _) = read_owner(client, claim).await?.context("the PVC was deleted")?;
     let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
     match reply.found.filter(|found| may_have(&found.volume, namespace, &owner.namespace_uid, request)) {
         Some(found) => Ok((found, owner)),
@@ -174,10 +190,10 @@ fn plan_undeleted_volume(
     );
     ensure!(
         volumes::class_of_claim(claim) == deleted.class
-            && volumes::requested_size(claim) >= Quantity::parse(&deleted.capacity).ok(),
+            && volumes::requested_size(claim) >= Quantity::parse(deleted.least_request()).ok(),
         "the PVC must have the deleted volume's StorageClass {:?}, and request at least its {}; `skiff volume undelete` creates such a PVC",
         deleted.class,
-        deleted.capacity
+        deleted.least_request()
     );
     ensure!(is_valid_node_path(base), "the node has named an invalid directory");
 
@@ -190,6 +206,10 @@ fn plan_undeleted_volume(
     let mut volume = plan_volume(&typed, &class, node).map_err(anyhow::Error::msg)?;
     volume.metadata.name = Some(name.to_owned());
     volume.spec.get_or_insert_default().storage_class_name = Some(deleted.class.clone());
+    if volumes::capacity(&volume) < Quantity::parse(&deleted.capacity).ok() {
+        let capacity = [("storage".to_owned(), ApiQuantity(deleted.capacity.clone()))];
+        volume.spec.get_or_insert_default().capacity = Some(capacity.into());
+    }
 
     // A PVC of another name leaves the path of a pattern to that of the old name.
     let pattern_path = deleted.pattern_path.clone();
@@ -203,7 +223,7 @@ fn plan_undeleted_volume(
     relocate::set_place(&mut volume, &place, hostname);
 
     let mut record = Record::default();
-    record.owner = Some(owner);
+    record.owner = Some(Owner { smaller_request: SmallerRequest::of(claim, &volume), ..owner });
     let annotations = volume.metadata.annotations.get_or_insert_default();
     annotations.insert(RECORD.to_owned(), record.encode());
     annotations.extend(pattern_path.map(|path| (PATTERN_PATH.to_owned(), path)));
@@ -287,17 +307,18 @@ mod tests {
             let node =
                 from_value(json!({"metadata": {"name": "n1", "annotations": {local_path::DIRECTORY: "/d"}}}))
                     .unwrap();
-            let deleted = json!({"volume": "pvc-1", "claim": "db", "class": "big", "capacity": "2Gi", "isHostPath": true,
-                "isSizeEnforced": true, "patternPath": pattern_path});
+            let deleted = json!({"volume": "pvc-1", "claim": "db", "class": "big", "capacity": "5Gi", "smallerRequest": "2Gi",
+                "isHostPath": true, "isSizeEnforced": true, "patternPath": pattern_path});
             let found = Found { volume: from_value(deleted).unwrap(), base: "/big".to_owned() };
             let owner =
-                Owner { claim_uid: "c".to_owned(), namespace_uid: "n".to_owned(), is_ephemeral: false };
+                from_value(json!({"claimUid": "c", "namespaceUid": "n"})).unwrap();
             plan_undeleted_volume(&claim, None, &node, &request(None), &found, owner)
                 .map_or(Value::Null, |volume| json!(volume))
         };
 
         let volume = plan("pvc-1", "big", "2Gi", "shop/db");
         assert_eq!(volume["spec"]["hostPath"]["path"], "/big/shop/db");
+        assert_eq!(volume["spec"]["capacity"]["storage"], "5Gi");
         assert_eq!(volume["metadata"]["annotations"][SIZE_ENFORCED], "true");
         assert_eq!(
             volume["metadata"]["annotations"][local_path::TRACKED_BY],

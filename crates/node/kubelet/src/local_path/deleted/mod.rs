@@ -139,6 +139,8 @@ impl State {
 fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<String>) -> DeletedVolume {
     let spec = volume.spec.clone().unwrap_or_default();
     let claim = spec.claim_ref.unwrap_or_default();
+    let capacity = spec.capacity.and_then(|mut capacity| capacity.remove("storage")).unwrap_or_default().0;
+    let smaller = Owner::of(volume).and_then(|owner| owner.smaller_request);
     DeletedVolume {
         node: volumes::annotation(&volume.metadata, local_path::NODE).unwrap_or_default().to_owned(),
         volume: volume.metadata.name.clone().unwrap_or_default(),
@@ -147,7 +149,8 @@ fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<Strin
         claim: claim.name.unwrap_or_default(),
         is_copy,
         class: volumes::class_of_volume(volume).to_owned(),
-        capacity: spec.capacity.and_then(|mut capacity| capacity.remove("storage")).unwrap_or_default().0,
+        smaller_request: smaller.filter(|smaller| smaller.capacity == capacity).map(|smaller| smaller.requested),
+        capacity,
         access_modes: spec.access_modes.unwrap_or_default(),
         is_host_path: spec.host_path.is_some(),
         is_size_enforced: local_path::is_size_enforced(volume),

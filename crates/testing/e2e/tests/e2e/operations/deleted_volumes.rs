@@ -108,11 +108,18 @@ fn a_team_gets_its_own_deleted_volume_back_and_never_that_of_an_earlier_namespac
     shop.create_claim("db", "local-path");
     shop.run("db", "echo rows >/data/file");
 
+    // The PVC requests less than its PV has, and comes back so.
+    let volume = format!("pv/{}", cluster.kubectl("-n shop get pvc db -o jsonpath={.spec.volumeName}"));
+    cluster.kubectl(&format!(r#"patch {volume} -p '{{"spec": {{"capacity": {{"storage": "5Mi"}}}}}}'"#));
+    cluster.wait_for(30, "-n shop pvc/db", ".status.capacity.storage", |size| size == "5Mi");
+
     // The revert does not wait for the PV's end.
     cluster.kubectl("-n shop delete pod/db pvc/db --timeout=60s");
     assert!(shop.team("history pvc/db --revert").expect("reverted").contains("with its files"));
     shop.create_pod("db");
     assert_eq!(shop.run("db", "cat /data/file"), "rows");
+    let sizes = "-n shop get pvc db -o jsonpath={.spec.resources.requests.storage}/{.status.capacity.storage}";
+    assert_eq!(cluster.kubectl(sizes), "1Mi/5Mi");
 
     shop.delete("db");
     until(60, "the team sees it", || shop.team("volume list").is_ok_and(|list| list.contains("DELETED PVC")));

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use api_machinery::release::Release;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -135,6 +136,17 @@ impl Report {
         let text = annotation(metadata, DELETED).filter(|text| text.len() <= MAX_ANNOTATION_BYTES);
         text.and_then(Report::decode).unwrap_or_default()
     }
+}
+
+/// For 0.5: its kubelet erases a deleted volume at once, and closes a session at an order that it does not know.
+pub fn erases_at_once(node: &Node) -> bool {
+    let info = node.status.as_ref().and_then(|status| status.node_info.as_ref());
+    info.and_then(|info| Release::of_skiff(&info.kubelet_version)) == Some(Release { major: 0, minor: 5 })
+}
+
+/// For 0.5: the message about a node that [`erases_at_once`].
+pub fn describe_old_release(node: &str) -> String {
+    format!("node {node} runs Skiff 0.5, which keeps no deleted volumes")
 }
 
 /// The IDs that a node is asked to purge.

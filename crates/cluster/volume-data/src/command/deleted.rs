@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::ListParams;
-use pod_rules::deleted_volumes::{self, DeletedVolume, PURGE, RETENTION, Report};
+use pod_rules::deleted_volumes::{self, DeletedVolume, PURGE, RETENTION, Report, describe_old_release, erases_at_once};
 use pod_rules::node_status::is_ready;
 use pod_rules::volume_data::reported_loss;
 use pod_rules::volume_status::{REQUEST, Request, restored_volume_name};
@@ -38,6 +38,8 @@ pub struct Listing {
     gaps: Vec<String>,
     /// Otherwise it is from Namespaces, which lag behind the nodes.
     is_from_nodes: bool,
+    /// For 0.5: the nodes that run it.
+    old_nodes: Vec<String>,
     /// The names and UIDs of the namespaces that exist.
     namespaces: Vec<(String, String)>,
 }
@@ -93,6 +95,9 @@ impl Listing {
                 self.gaps.push(format!(
                     "node {name} has a disk that is not mounted or cannot be read, whose deleted volumes are not listed"
                 ));
+            }
+            if erases_at_once(node) {
+                self.old_nodes.push(name.to_owned());
             }
             lists.push((name, report.volumes));
         }
@@ -189,6 +194,10 @@ impl Listing {
             [] if !self.is_from_nodes => bail!(
                 "the namespace lists no deleted volume of PVC {namespace}/{claim}; only an administrator sees all that the nodes keep"
             ),
+            [] if let Some(node) = self.old_nodes.first() => bail!(
+                "no node keeps such a deleted volume of PVC {namespace}/{claim}; {}",
+                describe_old_release(node)
+            ),
             [] => bail!(
                 "no node keeps such a deleted volume of PVC {namespace}/{claim}; see `skiff volume list`"
             ),
@@ -270,6 +279,8 @@ pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&
     let listing = read_listing(context, namespace, claim).await?;
     let DeletedVolume { id, node, .. } = listing.choose(namespace, claim, id)?;
     ensure!(is_dns1123_label(id).is_empty(), "node {} has listed an invalid ID", escape(node));
+    // Its list is from before it went back to that release.
+    ensure!(!listing.old_nodes.contains(node), "{}; remove .deleted/{id} there yourself", describe_old_release(node));
 
     let nodes = Api::<Node>::all(context.client.clone());
     let request = json!({"metadata": {"annotations": {format!("{PURGE}{id}"): "wanted"}}});

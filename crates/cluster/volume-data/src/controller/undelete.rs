@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVo
 use k8s_openapi::api::storage::v1::StorageClass;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 use kube::api::PostParams;
-use pod_rules::deleted_volumes::DeletedVolume;
+use pod_rules::deleted_volumes::{DeletedVolume, describe_old_release, erases_at_once};
 use pod_rules::local_path::{self, SIZE_ENFORCED, directory_name};
 use pod_rules::path_pattern::{self, PATTERN_PATH};
 use pod_rules::volume_record::{Operation, Owner, Place, RECORD, Record, SmallerRequest};
@@ -105,6 +105,7 @@ async fn find(
     let client = &environment.context.client;
     let node = request.to.as_deref().unwrap_or_default();
     let volume = volumes::volume_name(claim).context("the PVC names no PersistentVolume")?;
+    ensure!(!environment.node(node).is_some_and(|node| erases_at_once(&node)), describe_old_release(node));
     environment.ready_node(node)?;
 
     let search = async {

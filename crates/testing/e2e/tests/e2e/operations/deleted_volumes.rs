@@ -315,6 +315,18 @@ fn a_purge_waits_for_its_disk_and_spares_what_another_node_is_deleting() {
     assert!(shop.admin("volume purge first").expect("purged").contains("on node skiff-node"));
     cluster.inside(&format!("test -d {entry}"));
 
+    // For 0.5: the cause is named before a session is opened.
+    let status = r#"{"status": {"nodeInfo": {"kubeletVersion": "v1.37.1+skiff-0.5.0"}}}"#;
+    cluster.kubectl(&format!("patch node another --subresource status -p '{status}'"));
+    cluster.apply(
+        r#"{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: old, namespace: shop,
+              annotations: {volume.skiff.dev/request: '{"id":"a","action":"Undelete","to":"another"}'}},
+            spec: {volumeName: pvc-1, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}"#,
+    );
+    let cause = "node another runs Skiff 0.5, which keeps no deleted volumes";
+    cluster.wait_for(30, "-n shop pvc/old", ".metadata.annotations", |all| all.contains(cause));
+    assert_refused(shop.admin("volume undelete never"), cause);
+
     // The request stays until the files are gone.
     cluster.inside(&format!("mount --bind {disk} {disk}.away && umount {disk}"));
     let purge = format!(

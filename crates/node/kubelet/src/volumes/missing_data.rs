@@ -55,14 +55,9 @@ fn is_initialized(claim: &PersistentVolumeClaim) -> bool {
     volume_data::condition(claim, INITIALIZED).is_some()
 }
 
-/// Without a node affinity, each node has a directory of its own, and the PVC does not say which of them was used.
-fn is_pinned(bound: &BoundVolume<'_>) -> bool {
-    bound.persistent.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some())
-}
-
 /// Whether a pod has had the volume on this node.
 fn was_used_here(pod: &Pod, bound: &BoundVolume<'_>) -> bool {
-    if !is_pinned(bound) {
+    if !bound.is_pinned() {
         return has_had_containers(pod);
     }
 
@@ -121,7 +116,7 @@ impl VolumeManager {
     /// The directory that the PVC has recorded for this node and path.
     fn directory_used_for(&self, bound: &BoundVolume<'_>, path: &Path) -> Option<UsedDirectory> {
         let condition = volume_data::condition(&bound.claim, INITIALIZED)?;
-        if !is_pinned(bound) || (is_volatile(path) && !is_local_path(&bound.persistent)) {
+        if !bound.is_pinned() || (is_volatile(path) && !is_local_path(&bound.persistent)) {
             return None;
         }
 
@@ -371,7 +366,7 @@ impl VolumeManager {
     /// The change to [`INITIALIZED`] that records the volume's use and its directory, unless it has them already.
     fn initialized_patch(&self, bound: &BoundVolume<'_>, path: &Path, now: Timestamp) -> Option<Value> {
         let was_initialized = is_initialized(&bound.claim);
-        let born = if is_pinned(bound) { birth_time(path) } else { None };
+        let born = if bound.is_pinned() { birth_time(path) } else { None };
         let Some(born) = born else {
             return (!was_initialized).then(|| initialized_condition(now));
         };

@@ -93,6 +93,11 @@ impl BoundVolume<'_> {
         Some(self.persistent.spec.as_ref()?.host_path.as_ref()?.type_.as_deref().unwrap_or_default())
     }
 
+    /// Without a node affinity, each node has a directory of its own, and the PVC does not say which of them was used.
+    pub fn is_pinned(&self) -> bool {
+        self.persistent.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some())
+    }
+
     fn is_read_write_once_pod(&self) -> bool {
         let mut modes = self.persistent.spec.iter().flat_map(|spec| spec.access_modes.iter().flatten());
         modes.any(|mode| mode == "ReadWriteOncePod")
@@ -233,7 +238,7 @@ impl VolumeManager {
 
     /// A pod with `nodeName` never meets the scheduler, and the volume's path on another node holds other data.
     async fn check_node_affinity(&self, bound: &BoundVolume<'_>) -> Result<(), VolumeError> {
-        if bound.persistent.spec.as_ref().is_none_or(|spec| spec.node_affinity.is_none()) {
+        if !bound.is_pinned() {
             return Ok(());
         }
 
@@ -386,8 +391,7 @@ impl VolumeManager {
     ) -> anyhow::Result<PathBuf> {
         let path = PathBuf::from(&source.path);
         // Without a node affinity this may be the volume's first pod on this node, so it does not wait.
-        let is_pinned = bound.persistent.spec.as_ref().is_some_and(|spec| spec.node_affinity.is_some());
-        if !path.is_present() && !is_pinned && volume_data::condition(&bound.claim, INITIALIZED).is_some() {
+        if !path.is_present() && !bound.is_pinned() && volume_data::condition(&bound.claim, INITIALIZED).is_some() {
             self.warn_of_new_path(pod, &path);
         }
 

@@ -24,7 +24,7 @@ pub enum Loss {
     DiskNotMounted,
     /// Its directory, which the kubelet would create, is gone.
     DirectoryMissing,
-    /// Its directory has been replaced by one without files.
+    /// Its directory has been replaced by one that lacks files.
     FilesMissing,
     /// Its device, which the kubelet would format, has no file system any more.
     DeviceBlank,

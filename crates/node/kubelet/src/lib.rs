@@ -11,8 +11,8 @@
 //! 1. Pure rules and formats: `pod`, `podspec`, `lifecycle`, `node_info`, `metrics`, `archive`, `containerd_config`, `cpu_set`,
 //!    `pod_evidence`.
 //! 2. Foundations: `config`, `paths`, `files`, `filesystems`, `keyed_lock`, `hung_paths`, `api`, `events`, `runtime`, `network`,
-//!    `network_gate`, `self_test_link`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, and `worker_registry`, through which managers reach
-//!    pod workers without importing them.
+//!    `network_gate`, `self_test_link`, `log_links`, `log_reader`, `tokens`, `numa`, `credentials`, `volume_inventory`, and
+//!    `worker_registry`, through which managers reach pod workers without importing them.
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
 //!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
@@ -100,6 +100,7 @@ mod status_manager;
 mod tokens;
 mod topology_manager;
 mod user_namespaces;
+mod volume_inventory;
 mod volume_ownership;
 pub mod volume_sessions;
 mod volumes;

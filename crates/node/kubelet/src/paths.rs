@@ -68,6 +68,11 @@ impl Paths {
         self.agent_dir().join("volume-bases")
     }
 
+    /// Has a record of the directories of each volume that is a path of this node.
+    pub fn volume_inventories(&self) -> PathBuf {
+        self.agent_dir().join("volume-inventories")
+    }
+
     /// Whether a directory is that of a local-path volume in a `nodePath`.
     pub fn is_node_path_volume(&self, path: &std::path::Path) -> bool {
         let link = path.file_name().map(|name| self.node_path_links().join(name));

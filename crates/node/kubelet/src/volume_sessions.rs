@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_client::Context;
 use futures::future::BoxFuture;
+use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use offload::PathExt;
 use pod_rules::deleted_volumes::DeletedVolume;
@@ -23,7 +24,9 @@ use crate::keyed_lock::KeyedLock;
 pub use crate::local_path::Pause;
 use crate::local_path::{self, DeletedVolumes, PodPauser, quota};
 use crate::paths::Paths;
-pub use crate::volumes::replaced_directory::{birth_record, birth_time, lacks_files, recorded_birth};
+use crate::volume_inventory;
+use crate::volumes::replaced_directory::{UsedDirectory, find_lack};
+pub use crate::volumes::replaced_directory::{birth_record, birth_time, recorded_birth};
 
 /// The kubelet's endpoint, which takes a POST.
 pub const SESSION_PATH: &str = "volume-sessions";
@@ -68,6 +71,17 @@ impl NodeVolumes {
     /// Fails if the PV's path leads to other files than its own, as that of a `pathPattern` can.
     pub fn check_directory(&self, volume: &PersistentVolume, path: &Path) -> Result<()> {
         Ok(local_path::check_directory(volume, path)?)
+    }
+
+    /// Whether a volume's directory has been replaced by one that lacks its files. `born` is what its PVC has recorded.
+    pub fn lacks_files(&self, path: &Path, born: Option<Timestamp>) -> io::Result<bool> {
+        let used = born.map(|born| UsedDirectory::BornAt(born.as_second()));
+        Ok(find_lack(path, &volume_inventory::compare(&self.paths, path)?, used)?.is_some())
+    }
+
+    /// Records that a directory which has just become the volume's is complete, even if it has fewer files than the last.
+    pub fn accept_directory(&self, path: &Path) {
+        volume_inventory::accept(&self.paths, path);
     }
 
     /// Whether what is at a path that the PV has had is its own.
@@ -173,6 +187,7 @@ impl NodeVolumes {
     }
 
     fn forget(&self, directory: &Path) -> io::Result<()> {
+        volume_inventory::forget(&self.paths, directory)?;
         match directory.file_name() {
             Some(name) if self.paths.is_node_path_volume(directory) => {
                 offload::fs::remove_file(self.paths.node_path_links().join(name))

@@ -53,8 +53,8 @@ pub fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Optio
              Only if the data is lost for good, accept an empty volume."
         }
         Loss::FilesMissing => {
-            "Bring the data back: mount the earlier disk, or complete the copy. The pod starts once files are there and none has changed for ten seconds. \
-             Only if the data is lost for good, or the volume had no files, accept an empty volume."
+            "Bring the data back: mount the earlier disk, or complete the copy. The pod starts once the files are there and none has changed for ten seconds. \
+             Only if the data is lost for good, or the directory is as it should be, accept it as it is, which may be empty."
         }
         Loss::DeviceBlank => {
             "Bring the data back by attaching its disk under that name; the pod then starts by itself. \

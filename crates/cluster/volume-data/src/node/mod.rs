@@ -16,7 +16,7 @@ use api_client::Api;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
-use kubelet::volume_sessions::{NodeVolumes, SessionHandler, birth_time, lacks_files};
+use kubelet::volume_sessions::{NodeVolumes, SessionHandler, birth_time};
 use offload::PathExt;
 use pod_rules::volume_record::{Fate, Leftover, Operation, Record, Sibling};
 use pod_rules::volume_status::Action;
@@ -178,9 +178,7 @@ impl Session {
 
         self.volumes.check_disk(Path::new(&place.path)).await?;
         self.volumes.check_directory(&volume.object, Path::new(&place.path))?;
-        if let Some(born) = born {
-            ensure!(!lacks_files(Path::new(&place.path), born)?, FILES_MISSING);
-        }
+        ensure!(!self.volumes.lacks_files(Path::new(&place.path), born)?, FILES_MISSING);
         offload::fs::canonicalize(&place.path)
             .with_context(|| format!("cannot read the volume's directory {}", place.path))
     }
@@ -253,6 +251,7 @@ impl Session {
             } else {
                 volumes.put_in_place(&volume.object, &incoming, &path)?;
             }
+            volumes.accept_directory(&path);
             Ok(Reply { has_kept, born: birth_time(&path), ..Reply::default() })
         })
         .await

@@ -14,19 +14,20 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
-use pod_rules::local_path::is_local_path;
+use pod_rules::local_path::{TRACKED_BY, is_local_path};
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, DATA_MISSING, INITIALIZED, Loss};
+use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
 
 use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
 use super::replaced_directory::{
-    UsedDirectory, birth_record, birth_time, describe_place, is_replaced, is_replaced_and_changing,
-    is_replaced_without_files, recorded_birth,
+    UsedDirectory, birth_record, birth_time, describe_place, find_lack, is_changing, is_replaced, recorded_birth,
 };
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
 use crate::pod::{full_name, has_had_containers, uid};
+use crate::volume_inventory::{self, Comparison};
 use crate::{filesystems, local_path};
 
 /// How a volume that may be set up was found.
@@ -94,6 +95,12 @@ impl VolumeManager {
         if self.directory_used_by(pod, volume)?.is_some_and(|used| is_replaced(path, used)) {
             return Ok(false);
         }
+        match volume_inventory::is_same_directory(&self.paths, path)? {
+            Some(true) => {}
+            Some(false) => return Ok(false),
+            // Stored data: an earlier release has set it up.
+            None => volume_inventory::accept(&self.paths, path),
+        }
 
         self.remember_disk(path);
         Ok(true)
@@ -121,7 +128,11 @@ impl VolumeManager {
         }
 
         if condition.last_probe_time.is_none() {
-            // Stored data: earlier releases recorded only the first use.
+            // Stored data: earlier releases recorded only the first use. Their moves and restores replace the directory, and
+            // leave no other trace than the removal of this annotation.
+            if is_local_path(&bound.persistent) && annotation(&bound.persistent.metadata, TRACKED_BY).is_none() {
+                return None;
+            }
             return Some(UsedDirectory::ExistedAt(condition.last_transition_time.as_ref()?.0.as_second()));
         }
         let born = recorded_birth(&bound.claim, &self.projector.node_name, path)?;
@@ -222,7 +233,18 @@ impl VolumeManager {
                 format!("path {path:?} on node {node} lacks its disk: {missing}"),
             )));
         }
-        if !was_used_here(pod, bound) {
+        let was_used_here = was_used_here(pod, bound);
+        // Without a node affinity, only the node's inventory knows that an earlier pod has used this directory.
+        if (was_used_here || is_initialized(&bound.claim))
+            && metadata.as_ref().is_some_and(offload::fs::Metadata::is_dir)
+            && let Some(lack) = self.find_missing_files(bound, path)?
+        {
+            let place = describe_place(node, path);
+            let problem =
+                format!("{place} is another directory than before, and {lack}; a copy may have been interrupted");
+            return Ok(Some((Loss::FilesMissing, problem)));
+        }
+        if !was_used_here {
             return Ok(None);
         }
 
@@ -240,24 +262,28 @@ impl VolumeManager {
                 );
                 is_blank.then_some((Loss::DeviceBlank, problem))
             }
-            Some(_) if self.lacks_files(bound, path)? => {
-                let place = describe_place(node, path);
-                let problem = format!(
-                    "{place} is another directory than before, and has no files; a copy may have been interrupted"
-                );
-                Some((Loss::FilesMissing, problem))
-            }
             Some(_) => None,
         })
     }
 
-    /// Once that has been reported, the first file of a copy that is resumed must not start the pod.
-    fn lacks_files(&self, bound: &BoundVolume<'_>, path: &Path) -> std::io::Result<bool> {
-        let Some(used) = self.directory_used_for(bound, path) else { return Ok(false) };
+    /// What the directory lacks, as the end of a sentence.
+    fn find_missing_files(&self, bound: &BoundVolume<'_>, path: &Path) -> std::io::Result<Option<String>> {
+        let used = self.directory_used_for(bound, path);
+        let comparison = volume_inventory::compare(&self.paths, path)?;
+        if let Some(lack) = find_lack(path, &comparison, used)? {
+            return Ok(Some(lack));
+        }
+
+        // Once that has been reported, a copy that is resumed must not start the pod before its last file is complete.
         let is_reported =
             volume_data::reported_loss(&bound.claim).is_some_and(|report| report.loss == Loss::FilesMissing);
-        Ok(is_replaced_without_files(path, used)?
-            || (is_reported && is_replaced_and_changing(path, used, self.context.clock.now())?))
+        let is_new = match comparison {
+            Comparison::Same => false,
+            Comparison::Unknown => used.is_some_and(|used| is_replaced(path, used)),
+            _ => true,
+        };
+        let must_wait = is_reported && is_new && is_changing(path, self.context.clock.now())?;
+        Ok(must_wait.then(|| "is still being written".to_owned()))
     }
 
     fn is_created_if_missing(&self, bound: &BoundVolume<'_>, path: &Path) -> bool {
@@ -308,11 +334,14 @@ impl VolumeManager {
         if found == Found::AcceptedWithoutDisk {
             host::files::create_dir_if_missing(marker.parent().context("no pod directory")?, 0o750)?;
             host::files::write_atomic(&marker, b"1\n", 0o600)?;
+            // Neither this directory nor that on the disk is a copy of the other.
+            volume_inventory::forget(&self.paths, path)?;
             return self.update_conditions(pod, bound, path, found).await;
         }
 
         self.remember_disk(path);
         self.update_conditions(pod, bound, path, found).await?;
+        volume_inventory::accept(&self.paths, path);
         if marker.is_present() {
             crate::files::remove_file(&marker)?;
         }

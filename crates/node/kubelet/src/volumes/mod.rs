@@ -7,6 +7,7 @@ mod empty_dir;
 mod env_files;
 mod host_path;
 mod images;
+mod inventories;
 mod local;
 mod missing_data;
 mod mounts;
@@ -55,6 +56,7 @@ use crate::volume_ownership;
 pub(crate) use claim_records::{CLAIMS_DIR, pods_with_volume};
 pub(crate) use env_files::env_files;
 pub(crate) use images::RuntimeImageMounts;
+pub(crate) use inventories::keep_inventories;
 pub(crate) use mounts::{MountParts, termination_file};
 pub(crate) use projected::Projector;
 pub(crate) use pvc::claim_name;
@@ -410,6 +412,7 @@ impl VolumeManager {
         let directory = self.paths.pod_dir(uid);
         let _no_set_up_in_progress = self.set_ups.lock(uid.to_owned()).await;
         let _no_mount_in_progress = self.device_mounts.lock(uid.to_owned()).await;
+        inventories::refresh_inventories(&self.paths, std::slice::from_ref(&directory)).await;
 
         // A subPath keeps its volume's file system mounted, so it goes before the driver unstages the volume.
         self.unmount_under(directory.join("volume-subpaths")).await?;

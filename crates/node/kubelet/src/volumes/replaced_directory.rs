@@ -1,7 +1,8 @@
-//! Notices a volume's directory that has been replaced by one without files, as an interrupted copy to another disk leaves it.
+//! Notices a volume's directory that has been replaced by one that lacks files, as an interrupted copy to another disk leaves it.
 //!
 //! A directory is known by its birth time, which a rename and a remount keep, and which no copy can set. So a pod may empty its
-//! volume, and a complete copy is accepted by itself.
+//! volume, and a complete copy is accepted by itself. The node's [`crate::volume_inventory`] shows a partial copy. That may be old,
+//! or lost with the disk, so the PVC has the birth time too, which shows a copy without any file.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -16,6 +17,8 @@ use offload::fs::DirEntry;
 use pod_rules::volume_data::{self, INITIALIZED};
 use serde_json::{Value, json};
 
+use crate::volume_inventory::Comparison;
+
 /// With more directories than this before the first file, a tree counts as one without files.
 const MAX_DIRECTORIES: usize = 100_000;
 /// A copy that has written nothing for this long counts as complete.
@@ -23,7 +26,7 @@ const QUIET_SECONDS: u64 = 10;
 
 /// What is known of the directory that a volume has used. Times are in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum UsedDirectory {
+pub(crate) enum UsedDirectory {
     BornAt(i64),
     /// Its birth time was not recorded, but it existed then.
     ExistedAt(i64),
@@ -53,27 +56,36 @@ pub fn birth_record(node: &str, path: &Path, born: Timestamp) -> Value {
     json!({"type": INITIALIZED, "lastProbeTime": rfc3339(born), "message": describe_place(node, path)})
 }
 
-/// Whether `path` has no file in it, and is another directory than the one with this birth time.
-pub fn lacks_files(path: &Path, born: Timestamp) -> io::Result<bool> {
-    is_replaced_without_files(path, UsedDirectory::BornAt(born.as_second()))
-}
+/// What `path` lacks, as the end of a sentence, if it is another directory than the one that was used.
+pub(crate) fn find_lack(
+    path: &Path,
+    comparison: &Comparison,
+    used: Option<UsedDirectory>,
+) -> io::Result<Option<String>> {
+    let is_suspect = match comparison {
+        Comparison::Same | Comparison::ExactCopy => false,
+        Comparison::Unknown | Comparison::Other => used.is_some_and(|used| is_replaced(path, used)),
+        Comparison::Incomplete { .. } => true,
+    };
 
-/// Whether `path` is another directory than the one that was used, and has no file in it.
-pub(super) fn is_replaced_without_files(path: &Path, used: UsedDirectory) -> io::Result<bool> {
     // rsync creates links and devices together with the directories, before it copies any data.
     let is_file = |entry: &DirEntry| Ok(entry.file_type()?.is_file());
-    Ok(is_replaced(path, used) && !offload::in_place(|| any_entry(path, &is_file))?)
+    if is_suspect && !offload::in_place(|| any_entry(path, &is_file))? {
+        return Ok(Some("has no files".to_owned()));
+    }
+
+    let Comparison::Incomplete { directory, found, expected } = comparison else { return Ok(None) };
+    Ok(Some(format!("has {found} of {expected} entries in {:?}", Path::new("/").join(directory))))
 }
 
-/// Whether `path` is another directory than the one that was used, and something in it has just been written, as by a copy that
-/// is being resumed.
-pub(super) fn is_replaced_and_changing(path: &Path, used: UsedDirectory, now: Timestamp) -> io::Result<bool> {
+/// Whether something in `path` has just been written, as by a copy that is being resumed.
+pub(super) fn is_changing(path: &Path, now: Timestamp) -> io::Result<bool> {
     let is_recent = |entry: &DirEntry| match offload::fs::symlink_metadata(entry.path()) {
         Ok(metadata) => Ok(metadata.ctime().abs_diff(now.as_second()) < QUIET_SECONDS),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(true),
         Err(error) => Err(error),
     };
-    Ok(is_replaced(path, used) && offload::in_place(|| any_entry(path, &is_recent))?)
+    offload::in_place(|| any_entry(path, &is_recent))
 }
 
 pub(super) fn is_replaced(path: &Path, used: UsedDirectory) -> bool {
@@ -120,11 +132,15 @@ mod tests {
         std::fs::create_dir_all(volume.path().join("base/1")).expect("directories");
         std::os::unix::fs::symlink("/etc/passwd", volume.path().join("link")).expect("a link");
         let born = birth_time(volume.path()).expect("the file system keeps birth times").as_second();
-        let counts = |used| is_replaced_without_files(volume.path(), used).expect("readable");
+        let counts = |used| find_lack(volume.path(), &Comparison::Unknown, Some(used)).expect("readable").is_some();
 
         assert!(!counts(UsedDirectory::BornAt(born)) && !counts(UsedDirectory::ExistedAt(born)));
         assert!(counts(UsedDirectory::BornAt(born - 1)) && counts(UsedDirectory::ExistedAt(born - 1)));
         assert!(counts(UsedDirectory::BornAt(born + 1)), "a copy that was made on a clock that is behind");
+        for known in [Comparison::Same, Comparison::ExactCopy] {
+            let lack = find_lack(volume.path(), &known, Some(UsedDirectory::BornAt(born - 1)));
+            assert_eq!(lack.expect("readable"), None, "{known:?}");
+        }
 
         std::fs::write(volume.path().join("base/1/table"), "rows").expect("a file");
         assert!(!counts(UsedDirectory::BornAt(born - 1)));
@@ -132,7 +148,7 @@ mod tests {
         let written = volume.path().join("base/1/table").stat().expect("a file").ctime();
         let is_changing_at = |second| {
             let now = Timestamp::from_second(second).expect("a time");
-            is_replaced_and_changing(volume.path(), UsedDirectory::BornAt(born - 1), now).expect("readable")
+            is_changing(volume.path(), now).expect("readable")
         };
         assert!(is_changing_at(written + 9) && !is_changing_at(written + 10));
     }

@@ -36,6 +36,7 @@ use super::patterns::PatternPath;
 use super::{EvictingDisks, directories, quota};
 use crate::events::EventRecorder;
 use crate::paths::Paths;
+use crate::volume_inventory;
 
 /// For how long after the start a base directory that has not been read may have something to purge.
 const FIRST_SCAN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -200,6 +201,8 @@ impl DeletedVolumes {
 
     /// Takes a directory of this PV away, if it exists. It is kept, unless it is an ephemeral volume or an unfinished copy.
     pub fn put_away(&self, volume: &PersistentVolume, directory: &Path, is_copy: bool) -> io::Result<()> {
+        volume_inventory::forget(&self.paths, directory)?;
+
         let name = directory.file_name().unwrap_or_default().to_string_lossy();
         let sibling = Sibling::of(&name, volume.metadata.name.as_deref().unwrap_or_default());
         let is_unfinished = is_copy && matches!(sibling, Some(Sibling::Incoming | Sibling::Instant));

@@ -148,3 +148,52 @@ async fn the_runtime_never_gets_the_path_of_a_missing_device() {
     assert!(mounts[0].host_path.ends_with("host-paths/v.empty"), "{mounts:?}");
     assert_eq!(node.events_after_a_minute("DeviceMissing").await.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_partial_copy_is_noticed_with_or_without_a_node_affinity() {
+    for is_pinned in [true, false] {
+        let node = Node::new();
+        node.provision("hostPath", true);
+        if !is_pinned {
+            let mut volume = node.api.get("persistentvolumes/pvc-1").expect("it is there");
+            volume["spec"]["nodeAffinity"] = Value::Null;
+            node.api.put("persistentvolumes/pvc-1", volume);
+        }
+        let directory = node.provisioned_directory();
+        let write = |name: &str| std::fs::write(directory.join(name), "rows").expect("written");
+
+        let first = node.pod_with_claim("first", json!({}));
+        node.status(&first, "ready", is_ready).await;
+        write("a");
+        write("b");
+        node.api.delete_pod(&first, 1);
+        node.gone(&first).await;
+
+        // Birth times advance with the kernel's tick.
+        std::thread::sleep(Duration::from_millis(20));
+        std::fs::rename(&directory, node.disk().join("old")).expect("renamed");
+        std::fs::create_dir(&directory).expect("created");
+        write("a");
+        let second = node.pod_with_claim("second", json!({}));
+        let events = node.events_after_a_minute("FailedMount").await;
+        assert!(events.iter().any(|event| event.contains("has 1 of 2 entries")), "{is_pinned}: {events:?}");
+
+        write("b");
+        node.status(&second, "ready", is_ready).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_empty_volume_that_an_earlier_release_has_moved_or_restored_starts() {
+    let node = Node::new();
+    node.provision("local", false);
+    let mut claim = node.api.get(CLAIM).expect("it is there");
+    let first_use = "2020-01-01T00:00:00Z";
+    claim["status"] =
+        json!({"conditions": [{"type": "skiff.dev/Initialized", "status": "True", "lastTransitionTime": first_use}]});
+    node.api.put(CLAIM, claim);
+    std::fs::create_dir_all(node.provisioned_directory()).expect("created");
+
+    let pod = node.pod_with_claim("db", json!({}));
+    node.status(&pod, "ready", is_ready).await;
+}

@@ -120,18 +120,20 @@ fn a_disk_that_has_only_the_directories_counts_as_missing_data() {
     server.mount_disk();
     server.run("skiff install server --disable-self-test --default-local-storage-path /mnt/big/volumes");
 
-    let names = ["kept", "recreated", "copied"];
+    let names = ["kept", "recreated", "copied", "partial"];
     server.apply(&names.map(|name| database_with_claim(name, "local-path")));
     for name in names {
         server.fill_table(name);
         server.run(&format!("skiff kubectl exec deployment/{name} -- busybox mkdir -p /data/base/1"));
     }
 
-    // One pod outlasts the change of disks, one is new, and one volume is copied completely. Birth times have whole seconds.
+    server.run("skiff kubectl exec deployment/partial -- sh -c 'echo rows >/data/base/1/index'");
+
+    // One pod outlasts the change of disks, one is new, one volume is copied in part and one completely. Birth times have whole seconds.
     server.run("skiff kubectl scale deployment recreated --replicas 0; skiff kubectl wait --for delete pod -l app=recreated");
     server.run(
         "skiff stop; umount /mnt/big; sleep 1; mv big old; mkdir big; (cd old; find . -type d) | (cd big; xargs mkdir -p); \
-         cp -a old/volumes/*_copied big/volumes",
+         cp -a old/volumes/*_copied big/volumes; cp -a old/volumes/*_partial/base big/volumes/*_partial",
     );
     server.mount_disk();
     server.run("systemctl start skiff-server");
@@ -142,6 +144,7 @@ fn a_disk_that_has_only_the_directories_counts_as_missing_data() {
             "is another directory than before, and has no files",
         );
     }
+    server.wait_for("skiff why deployment/partial", "has 1 of 2 entries");
     server.wait_for_table("copied", "rows");
     assert_eq!(server.run("find big -name table | wc -l"), "1");
 

@@ -75,6 +75,9 @@ mod tests {
         };
         let shared = vec![volume("a", "n2"), volume("b", "n3")];
 
-        assert_eq!(join(vec![("n1", shared.clone()), ("n2", shared)]), [volume("b", "n1"), volume("a", "n2")]);
+        assert_eq!(
+            join(vec![("n1", shared.clone()), ("n2", shared)]),
+            [volume("b", "n1"), volume("a", "n2")]
+        );
     }
 }

@@ -207,7 +207,9 @@ fn survey(volume: &Path) -> io::Result<Vec<Surveyed>> {
             Ok(Some(listing)) => listing,
             Ok(None) => continue,
             // A running pod has just removed it, or a share hides it from root.
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => continue,
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
+                continue;
+            }
             Err(error) => return Err(error),
         };
         seen += entries;
@@ -257,7 +259,8 @@ fn list(directory: &Path, device: u64) -> io::Result<Option<Listing>> {
 
 /// What belongs to the file system, or is removed when a program stops. `cp -a OLD/* NEW` does not show that removal.
 fn is_transient(name: &Path) -> bool {
-    name == Path::new("lost+found") || name.extension().is_some_and(|ending| ending == "pid" || ending == "lock")
+    name == Path::new("lost+found")
+        || name.extension().is_some_and(|ending| ending == "pid" || ending == "lock")
 }
 
 #[cfg(test)]
@@ -272,8 +275,9 @@ mod tests {
         let run = |script: &str| {
             // File times advance with the kernel's tick.
             let script = format!("set -e; sleep 0.02; {script}");
-            #[expect(clippy::disallowed_types, clippy::disallowed_methods, reason = "the real cp makes the copies")]
-            let status = std::process::Command::new("sh").args(["-c", &script]).current_dir(data.path()).status();
+            #[expect(clippy::disallowed_methods, reason = "the real cp makes the copies")]
+            let status =
+                std::process::Command::new("sh").args(["-c", &script]).current_dir(data.path()).status();
             assert!(status.expect("sh starts").success(), "{script}");
         };
 
@@ -291,7 +295,12 @@ mod tests {
     fn a_copy_that_lacks_files_is_noticed() {
         for (script, directory, found, expected) in [
             ("mkdir volume; cp -a old/base volume", "", 1, 3),
-            ("mkdir -p volume/base/1; cp -a old/version old/wal volume; cp -a old/base/1/a volume/base/1", "base/1", 1, 2),
+            (
+                "mkdir -p volume/base/1; cp -a old/version old/wal volume; cp -a old/base/1/a volume/base/1",
+                "base/1",
+                1,
+                2,
+            ),
             // As rsync leaves a directory that it has not reached.
             ("cp -a old volume; rm volume/wal/*; sleep 0.02; touch -r old/wal volume/wal", "wal", 0, 2),
         ] {

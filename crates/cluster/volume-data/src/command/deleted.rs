@@ -12,7 +12,9 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::ListParams;
-use pod_rules::deleted_volumes::{self, DeletedVolume, PURGE, RETENTION, Report, describe_old_release, erases_at_once};
+use pod_rules::deleted_volumes::{
+    self, DeletedVolume, PURGE, RETENTION, Report, describe_old_release, erases_at_once,
+};
 use pod_rules::node_status::is_ready;
 use pod_rules::volume_data::reported_loss;
 use pod_rules::volume_status::{REQUEST, Request, restored_volume_name};
@@ -89,7 +91,10 @@ impl Listing {
             };
 
             if report.omitted > 0 {
-                self.gaps.push(format!("{} older deleted volumes of node {name} are not listed: {advice}", report.omitted));
+                self.gaps.push(format!(
+                    "{} older deleted volumes of node {name} are not listed: {advice}",
+                    report.omitted
+                ));
             }
             if report.has_unread_disk {
                 self.gaps.push(format!(
@@ -280,7 +285,11 @@ pub async fn purge(context: &Context, namespace: &str, claim: &str, id: Option<&
     let DeletedVolume { id, node, .. } = listing.choose(namespace, claim, id)?;
     ensure!(is_dns1123_label(id).is_empty(), "node {} has listed an invalid ID", escape(node));
     // Its list is from before it went back to that release.
-    ensure!(!listing.old_nodes.contains(node), "{}; remove .deleted/{id} there yourself", describe_old_release(node));
+    ensure!(
+        !listing.old_nodes.contains(node),
+        "{}; remove .deleted/{id} there yourself",
+        describe_old_release(node)
+    );
 
     let nodes = Api::<Node>::all(context.client.clone());
     let request = json!({"metadata": {"annotations": {format!("{PURGE}{id}"): "wanted"}}});

@@ -95,7 +95,11 @@ async fn read_lists(
                 Ok(report) => List { read_for: Some(annotated.to_owned()), volumes: report.volumes },
                 Err(error) => {
                     let error = describe_error(&error);
-                    tracing::warn!(error, node = name, "failed to read a node's older deleted volumes; retrying");
+                    tracing::warn!(
+                        error,
+                        node = name,
+                        "failed to read a node's older deleted volumes; retrying"
+                    );
                     List { read_for: None, volumes: Report::of(&node.metadata).volumes }
                 }
             };

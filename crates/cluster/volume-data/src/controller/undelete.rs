@@ -311,8 +311,7 @@ mod tests {
             let deleted = json!({"volume": "pvc-1", "claim": "db", "class": "big", "capacity": "5Gi", "smallerRequest": "2Gi",
                 "isHostPath": true, "isSizeEnforced": true, "patternPath": pattern_path});
             let found = Found { volume: from_value(deleted).unwrap(), base: "/big".to_owned() };
-            let owner =
-                from_value(json!({"claimUid": "c", "namespaceUid": "n"})).unwrap();
+            let owner = from_value(json!({"claimUid": "c", "namespaceUid": "n"})).unwrap();
             plan_undeleted_volume(&claim, None, &node, &request(None), &found, owner)
                 .map_or(Value::Null, |volume| json!(volume))
         };

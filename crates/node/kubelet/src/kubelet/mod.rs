@@ -347,7 +347,8 @@ impl Kubelet {
         self.spawn(self.deleted_volumes.clone().run());
         self.spawn(self.deleted_volumes.clone().publish(own_node.clone(), node_name.clone()));
 
-        let inventories = crate::volumes::keep_inventories(self.config.paths(), self.context.shutdown.clone());
+        let inventories =
+            crate::volumes::keep_inventories(self.config.paths(), self.context.shutdown.clone());
         self.context.tasks.spawn_boxed(inventories);
 
         let checker = local_path::quota::DirectoryChecker {

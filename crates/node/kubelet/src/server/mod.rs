@@ -46,13 +46,13 @@ use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
 use crate::lifecycle::reported_status;
+use crate::local_path::DeletedVolumes;
 use crate::log_reader::{self, LogFile, LogOptions, LogSource};
 use crate::pod::{find_container, is_mirror, is_terminal};
 use crate::probes::ProbeCounts;
 use crate::runtime::Runtime;
 use crate::runtime_manager::UserNamespaceCounts;
 use crate::stats::Stats;
-use crate::local_path::DeletedVolumes;
 use crate::volume_sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
 use crate::worker_registry::WorkerRegistry;
 

@@ -39,7 +39,9 @@ pub(super) async fn refresh_inventories(paths: &Paths, pod_dirs: &[PathBuf]) {
             Ok(found) => volumes.extend(found),
             // The pod has just been torn down.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, directory = %pod_dir.display(), "failed to read a pod's volumes"),
+            Err(error) => {
+                tracing::warn!(%error, directory = %pod_dir.display(), "failed to read a pod's volumes")
+            }
         }
     }
 

@@ -22,7 +22,8 @@ use serde_json::{Value, json};
 use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
 use super::replaced_directory::{
-    UsedDirectory, birth_record, birth_time, describe_place, find_lack, is_changing, is_replaced, recorded_birth,
+    UsedDirectory, birth_record, birth_time, describe_place, find_lack, is_changing, is_replaced,
+    recorded_birth,
 };
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
@@ -130,7 +131,9 @@ impl VolumeManager {
         if condition.last_probe_time.is_none() {
             // Stored data: earlier releases recorded only the first use. Their moves and restores replace the directory, and
             // leave no other trace than the removal of this annotation.
-            if is_local_path(&bound.persistent) && annotation(&bound.persistent.metadata, TRACKED_BY).is_none() {
+            if is_local_path(&bound.persistent)
+                && annotation(&bound.persistent.metadata, TRACKED_BY).is_none()
+            {
                 return None;
             }
             return Some(UsedDirectory::ExistedAt(condition.last_transition_time.as_ref()?.0.as_second()));
@@ -240,8 +243,9 @@ impl VolumeManager {
             && let Some(lack) = self.find_missing_files(bound, path)?
         {
             let place = describe_place(node, path);
-            let problem =
-                format!("{place} is another directory than before, and {lack}; a copy may have been interrupted");
+            let problem = format!(
+                "{place} is another directory than before, and {lack}; a copy may have been interrupted"
+            );
             return Ok(Some((Loss::FilesMissing, problem)));
         }
         if !was_used_here {

@@ -391,7 +391,10 @@ impl VolumeManager {
     ) -> anyhow::Result<PathBuf> {
         let path = PathBuf::from(&source.path);
         // Without a node affinity this may be the volume's first pod on this node, so it does not wait.
-        if !path.is_present() && !bound.is_pinned() && volume_data::condition(&bound.claim, INITIALIZED).is_some() {
+        if !path.is_present()
+            && !bound.is_pinned()
+            && volume_data::condition(&bound.claim, INITIALIZED).is_some()
+        {
             self.warn_of_new_path(pod, &path);
         }
 

@@ -132,7 +132,8 @@ mod tests {
         std::fs::create_dir_all(volume.path().join("base/1")).expect("directories");
         std::os::unix::fs::symlink("/etc/passwd", volume.path().join("link")).expect("a link");
         let born = birth_time(volume.path()).expect("the file system keeps birth times").as_second();
-        let counts = |used| find_lack(volume.path(), &Comparison::Unknown, Some(used)).expect("readable").is_some();
+        let counts =
+            |used| find_lack(volume.path(), &Comparison::Unknown, Some(used)).expect("readable").is_some();
 
         assert!(!counts(UsedDirectory::BornAt(born)) && !counts(UsedDirectory::ExistedAt(born)));
         assert!(counts(UsedDirectory::BornAt(born - 1)) && counts(UsedDirectory::ExistedAt(born - 1)));

@@ -150,7 +150,9 @@ fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<Strin
         claim: claim.name.unwrap_or_default(),
         is_copy,
         class: volumes::class_of_volume(volume).to_owned(),
-        smaller_request: smaller.filter(|smaller| smaller.capacity == capacity).map(|smaller| smaller.requested),
+        smaller_request: smaller
+            .filter(|smaller| smaller.capacity == capacity)
+            .map(|smaller| smaller.requested),
         capacity,
         access_modes: spec.access_modes.unwrap_or_default(),
         is_host_path: spec.host_path.is_some(),

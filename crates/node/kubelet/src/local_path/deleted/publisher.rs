@@ -44,7 +44,8 @@ impl DeletedVolumes {
     /// All volumes, or those of a namespace, or of one of its PVCs. Does not block.
     pub fn report(&self, namespace: Option<&str>, claim: Option<&str>) -> Report {
         self.state.lock().report(&|volume| {
-            namespace.is_none_or(|name| name == volume.namespace) && claim.is_none_or(|name| name == volume.claim)
+            namespace.is_none_or(|name| name == volume.namespace)
+                && claim.is_none_or(|name| name == volume.claim)
         })
     }
 

@@ -222,7 +222,8 @@ impl DeletedVolumes {
                 });
 
                 let files = files.as_deref().unwrap_or("a deleted volume");
-                let note = format!("Failed to purge {files}, with the ID {id} in {}: {error}", base.display());
+                let note =
+                    format!("Failed to purge {files}, with the ID {id} in {}: {error}", base.display());
                 tracing::warn!("{note}");
                 self.events.node_event(EventType::Warning, "DeletedVolumeFailedPurge", note);
             }

@@ -169,7 +169,7 @@ async fn a_partial_copy_is_noticed_with_or_without_a_node_affinity() {
         node.api.delete_pod(&first, 1);
         node.gone(&first).await;
 
-        // Birth times advance with the kernel's tick.
+        #[expect(clippy::disallowed_methods, reason = "birth times advance with the kernel's tick")]
         std::thread::sleep(Duration::from_millis(20));
         std::fs::rename(&directory, node.disk().join("old")).expect("renamed");
         std::fs::create_dir(&directory).expect("created");
@@ -189,8 +189,7 @@ async fn an_empty_volume_that_an_earlier_release_has_moved_or_restored_starts() 
     node.provision("local", false);
     let mut claim = node.api.get(CLAIM).expect("it is there");
     let first_use = "2020-01-01T00:00:00Z";
-    claim["status"] =
-        json!({"conditions": [{"type": "skiff.dev/Initialized", "status": "True", "lastTransitionTime": first_use}]});
+    claim["status"] = json!({"conditions": [{"type": "skiff.dev/Initialized", "status": "True", "lastTransitionTime": first_use}]});
     node.api.put(CLAIM, claim);
     std::fs::create_dir_all(node.provisioned_directory()).expect("created");
 

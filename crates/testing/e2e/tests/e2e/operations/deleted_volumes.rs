@@ -118,7 +118,8 @@ fn a_team_gets_its_own_deleted_volume_back_and_never_that_of_an_earlier_namespac
     assert!(shop.team("history pvc/db --revert").expect("reverted").contains("with its files"));
     shop.create_pod("db");
     assert_eq!(shop.run("db", "cat /data/file"), "rows");
-    let sizes = "-n shop get pvc db -o jsonpath={.spec.resources.requests.storage}/{.status.capacity.storage}";
+    let sizes =
+        "-n shop get pvc db -o jsonpath={.spec.resources.requests.storage}/{.status.capacity.storage}";
     assert_eq!(cluster.kubectl(sizes), "1Mi/5Mi");
 
     shop.delete("db");

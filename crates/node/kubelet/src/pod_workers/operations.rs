@@ -241,7 +241,12 @@ impl PodWorker {
             if let Some(limits) = limits {
                 deps.runtime_manager.widen_pod_cgroup(&pod, limits).await;
             }
-            deps.runtime_manager.kill_container(&pod, &kill, &ip).await
+
+            // A pod that is deleted by force is gone from the API, and its disk may be taken away before the teardown.
+            let refreshing = deps.setup.volumes.refresh_inventories(uid(&pod));
+            let (killed, ()) =
+                tokio::join!(deps.runtime_manager.kill_container(&pod, &kill, &ip), refreshing);
+            killed
         });
     }
 

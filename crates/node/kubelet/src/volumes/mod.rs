@@ -400,6 +400,11 @@ impl VolumeManager {
         Ok(Some(digest))
     }
 
+    /// Records what the pod's volumes hold now.
+    pub async fn refresh_inventories(&self, uid: &str) {
+        inventories::refresh_inventories(&self.paths, &[self.paths.pod_dir(uid)]).await;
+    }
+
     /// Unmounts and removes the pod's volumes. Its containers must have stopped.
     pub async fn teardown(&self, uid: &str) -> anyhow::Result<()> {
         let started = Instant::now();
@@ -412,7 +417,7 @@ impl VolumeManager {
         let directory = self.paths.pod_dir(uid);
         let _no_set_up_in_progress = self.set_ups.lock(uid.to_owned()).await;
         let _no_mount_in_progress = self.device_mounts.lock(uid.to_owned()).await;
-        inventories::refresh_inventories(&self.paths, std::slice::from_ref(&directory)).await;
+        self.refresh_inventories(uid).await;
 
         // A subPath keeps its volume's file system mounted, so it goes before the driver unstages the volume.
         self.unmount_under(directory.join("volume-subpaths")).await?;

@@ -23,7 +23,7 @@ use crate::s3::Bucket;
 use crate::save::Installation;
 use crate::space::lacks_space;
 use crate::support::{format_unix_time, print_line, run_interruptibly};
-use crate::{directory, listing, restore};
+use crate::{directory, listing, restore, unsealed};
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
 const ALIASES: [&str; 21] = [
@@ -115,8 +115,11 @@ enum SnapshotCommand {
     /// Delete snapshots from the snapshot directory, from S3 and from the volume repository
     Delete {
         /// Names of snapshots
-        #[arg(required = true, value_parser = parse_name)]
+        #[arg(required_unless_present = "unsealed", value_parser = parse_name)]
         names: Vec<String>,
+        /// Delete the plain-text snapshots in S3 that have this cluster's keys, once a sealed one is there
+        #[arg(long, conflicts_with = "names")]
+        unsealed: bool,
     },
     /// Delete the snapshots of one name that this cluster has taken on this node, beyond the retention
     Prune {
@@ -214,7 +217,8 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
             };
             restored.with_context(|| format!("cannot restore {}", snapshot.display()))
         }
-        SnapshotCommand::Delete { names } => names.iter().try_for_each(|name| delete(&installation, name)),
+        SnapshotCommand::Delete { unsealed: true, .. } => unsealed::delete(&installation),
+        SnapshotCommand::Delete { names, .. } => names.iter().try_for_each(|name| delete(&installation, name)),
         SnapshotCommand::Prune { name } => prune(&installation, &name),
     }
 }

@@ -16,8 +16,9 @@ type OnUnreadable<'a> = &'a mut dyn FnMut(&str, anyhow::Error) -> Result<()>;
 
 /// The keys that encrypt Secrets at rest.
 pub(crate) const STORE_KEYS: &str = "cred/encryption.keys";
+pub(crate) const SERVICE_ACCOUNT_KEY: &str = "tls/service-account.key";
 /// The files without which the data is of no use.
-pub(crate) const REQUIRED: [&str; 3] = ["tls/ca.pem", "tls/service-account.key", STORE_KEYS];
+pub(crate) const REQUIRED: [&str; 3] = ["tls/ca.pem", SERVICE_ACCOUNT_KEY, STORE_KEYS];
 /// The user's directory, from which a restore removes nothing.
 pub(crate) const MANIFESTS: &str = "manifests";
 pub(crate) const MAX_FILES: usize = 4096;

@@ -2,8 +2,8 @@
 //!
 //! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
 //! which is kept in a `directory`, in `s3` and `in_repository` of the volumes' backups; `restore` reads it back. `sealing` decides
-//! what may leave the machine, and `retention` removes only what has the cluster's `identity`. A server's `record` gives both, and
-//! its settings, to the commands. All of these block, and run on a thread of their own.
+//! what may leave the machine, `unsealed` finds what left it before, and `retention` removes only what has the cluster's `identity`.
+//! A server's `record` gives that, and its settings, to the commands. All of these block, and run on a thread of their own.
 
 #[macro_use]
 extern crate printing;
@@ -30,6 +30,7 @@ mod server;
 mod source;
 mod space;
 mod support;
+mod unsealed;
 
 pub use flags::{ScheduleFlags, parse_schedule, read_passphrase};
 pub use in_repository::{RepositorySnapshot, RepositorySnapshots};

@@ -2,7 +2,7 @@
 //!
 //! It follows no redirect. Without keys in the flags, it uses AWS's standard credential chain.
 
-use std::io::{Read as _, Write as _};
+use std::io::{self, BufReader, Read, Write as _};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,8 @@ use crate::support::{block_on, read_limited};
 /// The size of a part. S3 needs at least 5 MiB, and allows 10,000 parts.
 const PART_BYTES: usize = 8 << 20;
 const MAX_PARTS: usize = 10_000;
+/// The size of a request of a reader that may need only the start of an object.
+const STREAM_BYTES: usize = 1 << 20;
 /// The most pages of a listing, of 1,000 objects each.
 const MAX_PAGES: usize = 1000;
 /// How many of the newest snapshots a command looks into, at one request each.
@@ -285,6 +287,11 @@ impl Bucket {
         }
     }
 
+    /// Requests an object only as far as it is read.
+    pub(crate) fn stream<'a>(&'a self, object: &'a Object) -> impl Read + 'a {
+        BufReader::with_capacity(STREAM_BYTES, ObjectReader { bucket: self, object, position: 0 })
+    }
+
     /// Appends an object to a file.
     pub(crate) fn download(&self, name: &str, file: &mut File) -> Result<()> {
         for start in (0..MAX_PARTS as u64).map(|part| part * PART_BYTES as u64) {
@@ -371,6 +378,28 @@ impl Bucket {
             request.headers_mut().insert(header::CONTENT_LENGTH, body.len().into());
         }
         Ok(request)
+    }
+}
+
+/// Sends a request for each read.
+struct ObjectReader<'a> {
+    bucket: &'a Bucket,
+    object: &'a Object,
+    position: u64,
+}
+
+impl Read for ObjectReader<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let end = self.object.size.min(self.position + buffer.len().min(PART_BYTES) as u64);
+        if end <= self.position {
+            return Ok(0);
+        }
+
+        let bytes = self.bucket.read(&self.object.name, self.position..end);
+        let bytes = bytes.map_err(|error| io::Error::other(format!("{error:#}")))?;
+        let length = (&bytes[..]).read(buffer)?;
+        self.position += length as u64;
+        Ok(length)
     }
 }
 

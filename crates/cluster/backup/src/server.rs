@@ -31,7 +31,7 @@ use crate::record::{self, CREDENTIALS, ServerRecord};
 use crate::save::{Installation, SavedSnapshot};
 use crate::source::{OpenStore, Source};
 use crate::support::{block_on, run_on_blocking_thread};
-use crate::{identity, passphrases};
+use crate::{identity, passphrases, unsealed};
 
 /// The longest sleep, since clocks are set and machines are suspended.
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
@@ -203,8 +203,10 @@ impl Scheduler {
                         .await;
                 }
             };
-            let running =
-                async { tokio::join!(self.follow_schedule(store.clone(), &context, &events), comparing) };
+            let searching = unsealed::report(&self.installation, &context, &events);
+            let running = async {
+                tokio::join!(self.follow_schedule(store.clone(), &context, &events), comparing, searching)
+            };
             context.shutdown.run_until_cancelled(running).await;
             context.shutdown.cancelled().await;
             Ok(())

@@ -32,6 +32,9 @@ pub const REPOSITORY_SNAPSHOT_FAILED: Problem =
     Problem { reason: "RepositorySnapshotFailed", resolved_reason: "RepositorySnapshotSaved" };
 /// A server's backups leave its machine, and it has no passphrase for them.
 pub const BACKUPS_UNSEALED: Problem = Problem { reason: "BackupsUnsealed", resolved_reason: "BackupsSealed" };
+/// A server has a passphrase, but its bucket still has plain-text snapshots of the cluster.
+pub const UNSEALED_SNAPSHOTS: Problem =
+    Problem { reason: "UnsealedSnapshots", resolved_reason: "NoUnsealedSnapshots" };
 /// A server seals its snapshots with another passphrase than some other server.
 pub const PASSPHRASES_DIFFER: Problem =
     Problem { reason: "PassphrasesDiffer", resolved_reason: "PassphrasesMatch" };

@@ -33,7 +33,7 @@ struct LastingProblem {
     fix: &'static str,
 }
 
-const LASTING_PROBLEMS: [LastingProblem; 7] = [
+const LASTING_PROBLEMS: [LastingProblem; 8] = [
     LastingProblem {
         problem: problem::POD_PIDS_EXHAUSTED,
         what: "its pods cannot start processes or threads",
@@ -61,6 +61,12 @@ const LASTING_PROBLEMS: [LastingProblem; 7] = [
         fix: "Keep a copy of the passphrase elsewhere, give all servers the same one, and restart them. To create it, run there: \
               mkdir -p /etc/skiff/config.yaml.d && (umask 077; set -C; head -c 32 /dev/urandom | base64 >/etc/skiff/snapshot-passphrase) \
               && echo 'etcd-snapshot-passphrase-file: /etc/skiff/snapshot-passphrase' >/etc/skiff/config.yaml.d/passphrase.yaml",
+    },
+    LastingProblem {
+        problem: problem::UNSEALED_SNAPSHOTS,
+        what: "its bucket still has plain-text snapshots, which give away all Secrets and the CA's key",
+        fix: "If others could read the bucket, also rotate the CA, the service account key and the Secrets. To replace those \
+              snapshots with a sealed one, run there: skiff snapshot save && skiff snapshot delete --unsealed",
     },
     LastingProblem {
         problem: problem::PASSPHRASES_DIFFER,

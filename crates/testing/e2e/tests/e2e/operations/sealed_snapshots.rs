@@ -201,6 +201,18 @@ fn an_earlier_bucket_goes_on_without_a_passphrase_until_an_upgrade_demands_one()
 
     assert_shows(&server.run("./skiff-new upgrade"), "saved …pre-upgrade…replaced build");
     assert_eq!(server.run("skiff snapshot list | awk '/pre-upgrade/ {print $4}'"), "true\ntrue");
+
+    // What has left in plain text is a problem until it is gone. Another cluster's snapshot stays, whatever its name.
+    server.run(&format!(
+        "curl -sf -T {}/crates/cluster/backup/tests/fixtures/snapshot-1 -H 'x-amz-acl: public-read' \
+           http://127.0.0.1:5000/backups/on-demand-server-1-1",
+        repository().display()
+    ));
+    let problem = server.wait_for("skiff why", "still has plain-text snapshots…s3://backups/on-demand-server-1-");
+    assert_shows(&server.refusal("skiff snapshot delete --unsealed --s3-folder script"), "has no sealed snapshot");
+    let (_, remedy) = problem.split_once("run there: ").expect("a command");
+    assert_shows(&server.run(remedy.lines().next().expect("a line")), "kept s3://backups/on-demand-server-1-1,…deleted s3://");
+    assert_eq!(server.run("skiff snapshot list | awk '/false.*s3:/ {print $1}'"), "on-demand-server-1-1");
     server.wait_for("skiff why", "No problems found");
 
     // The exception has ended.

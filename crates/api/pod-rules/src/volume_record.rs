@@ -117,6 +117,9 @@ pub struct Operation {
     pub request: String,
     /// What is being done.
     pub action: Action,
+    /// The time of the newest backup when this backup began, or the Unix epoch. Stored data: 0.5 records none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_backup: Option<Timestamp>,
     /// Where the volume of a restore or a move will be.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Place>,

@@ -2,7 +2,9 @@
 
 use anyhow::{Context as _, Result};
 use api_machinery::cron::Schedule;
-use jiff::SignedDuration;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::PersistentVolume;
+use pod_rules::volume_record::{Operation, Record};
 use pod_rules::volume_status::{Action, Backup, Failure, Outcome};
 
 use super::job::{Job, Objects};
@@ -19,6 +21,10 @@ const MAX_SNAPSHOT_AGE: SignedDuration = SignedDuration::from_mins(15);
 fn newest_backups(snapshots: &[Snapshot], volume: &str) -> Vec<Backup> {
     let newest = &snapshots[snapshots.len().saturating_sub(MAX_LISTED)..];
     newest.iter().map(|snapshot| snapshot.to_backup(volume)).collect()
+}
+
+fn describe_backup(backup: &Backup) -> String {
+    format!("backup {} of {}", backup.id, describe_bytes(backup.bytes))
 }
 
 impl Job {
@@ -52,7 +58,8 @@ impl Job {
             return self.complete_backup(objects, &unfinished).await;
         }
 
-        let operation = self.new_operation(request, Action::Backup, None);
+        let previous_backup = Some(earlier.last().map_or(Timestamp::UNIX_EPOCH, |snapshot| snapshot.time));
+        let operation = Operation { previous_backup, ..self.new_operation(request, Action::Backup, None) };
         let mut session = self.open_source(objects, &operation.id).await?;
         self.begin(&operation, &objects.place).await?;
 
@@ -86,7 +93,7 @@ impl Job {
 
         // A cluster that is restored from the following snapshot knows of this backup.
         self.record_backups(objects, &snapshots).await?;
-        let mut message = self.save_cluster(objects, request, &saved).await?;
+        let mut message = self.save_cluster(&objects.volume, request, &saved).await?;
         if let Some(paused) = paused {
             message += &format!("; its pods were paused for {:.1} s", paused.as_secs_f64());
         }
@@ -128,7 +135,7 @@ impl Job {
 
     /// Does only what is left of it. Another backup would pause the pods again, and push an older one out of the retention.
     async fn complete_backup(&self, objects: &Objects, backup: &Backup) -> Result<String> {
-        let message = self.save_cluster(objects, "", backup).await?;
+        let message = self.save_cluster(&objects.volume, "", backup).await?;
         self.update(&|_, record| {
             record.backed_up = Some(backup.time);
             record.backup_failure = None;
@@ -138,9 +145,55 @@ impl Job {
         Ok(message)
     }
 
+    /// Records the success of an operation if it is a backup that has reached the repository, and returns the outcome's message.
+    /// A snapshot of the cluster is taken during each backup, so a recovery always finds one that seems interrupted.
+    pub async fn complete_interrupted(
+        &self,
+        volume: &PersistentVolume,
+        record: &Record,
+        operation: &Operation,
+    ) -> Result<Option<String>> {
+        let Some(previous) = operation.previous_backup else { return Ok(None) };
+
+        // The record lacks a backup that was still running when another volume's had the snapshot taken.
+        let mut backups = record.backups.clone();
+        if plan::backup_after(&backups, previous).is_none() {
+            backups = newest_backups(&self.unless_stopped(self.list_backups()).await?, &self.volume);
+        }
+        let Some(backup) = plan::backup_after(&backups, previous) else { return Ok(None) };
+
+        // A recovery must not make the state that it has restored the repository's latest.
+        let message = match &self.environment.cluster_snapshots {
+            Some(snapshots) if snapshots.has_one_since(backup.time).await? => {
+                format!("saved {}", describe_backup(backup))
+            }
+            _ => self.save_cluster(volume, &operation.request, backup).await?,
+        };
+
+        self.update(&|_, record| {
+            own_operation(record, &operation.id)?;
+            record.operation = None;
+            record.backups.clone_from(&backups);
+            record.backed_up = Some(backup.time);
+            record.backup_failure = None;
+            if !operation.request.is_empty() {
+                let request = operation.request.clone();
+                record.outcome = Some(Outcome { request, succeeded: true, message: message.clone() });
+            }
+            Ok(())
+        })
+        .await?;
+        Ok(Some(message))
+    }
+
     /// Makes sure that the repository has a snapshot with the backup's key, its PVC and its PV. Returns what to say of the backup.
-    async fn save_cluster(&self, objects: &Objects, request: &str, backup: &Backup) -> Result<String> {
-        let backup = format!("backup {} of {}", backup.id, describe_bytes(backup.bytes));
+    async fn save_cluster(
+        &self,
+        volume: &PersistentVolume,
+        request: &str,
+        backup: &Backup,
+    ) -> Result<String> {
+        let backup = describe_backup(backup);
         let Some(snapshots) = &self.environment.cluster_snapshots else {
             return Ok(format!(
                 "{backup} is in the repository, but its key is not, and would be lost with the servers; give them \
@@ -152,7 +205,7 @@ impl Job {
         let now = self.environment.context.clock.now();
         let not_before = if request.is_empty() {
             // The time of creation is rounded down to seconds.
-            let created = objects.volume.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
+            let created = volume.metadata.creation_timestamp.as_ref().map_or(now, |time| time.0);
             (now - MAX_SNAPSHOT_AGE).max(created + SignedDuration::from_secs(1))
         } else {
             now
@@ -171,16 +224,17 @@ impl Job {
         Ok(format!("saved {backup}"))
     }
 
+    async fn list_backups(&self) -> Result<Vec<Snapshot>> {
+        let repository = self.open_repository(&self.claim.name, None, false).await?;
+        if !repository.is_created().await? {
+            return Ok(Vec::new());
+        }
+        self.start_maintenance(&repository).await?.list().await
+    }
+
     /// Lists on a new volume the backups that a deleted PVC of its name has left. After a failure, the first backup does so.
     pub async fn search_backups(&self) -> Result<()> {
-        let searching = async {
-            let repository = self.open_repository(&self.claim.name, None, false).await?;
-            if !repository.is_created().await? {
-                return Ok(Vec::new());
-            }
-            self.start_maintenance(&repository).await?.list().await
-        };
-        let snapshots = searching.await.unwrap_or_else(|error| {
+        let snapshots = self.list_backups().await.unwrap_or_else(|error| {
             tracing::info!(claim = %self.claim, error = describe_error(&error), "found no earlier backups");
             Vec::new()
         });

@@ -96,6 +96,16 @@ impl ClusterSnapshots {
         Ok(snapshot)
     }
 
+    /// Whether the repository's newest snapshot was taken at this time or later.
+    pub async fn has_one_since(&self, time: Timestamp) -> Result<bool> {
+        Ok(self.newest_time().await?.is_some_and(|newest| newest >= time))
+    }
+
+    async fn newest_time(&self) -> Result<Option<Timestamp>> {
+        let store = self.open().await?.store();
+        blocking(move || RepositorySnapshots::newest_time(&store)).await
+    }
+
     fn report<T>(&self, outcome: &Result<T>) {
         let error = outcome.as_ref().err().map(describe_error);
         if let Some(error) = &error {
@@ -125,8 +135,7 @@ impl ClusterSnapshots {
 
     /// Returns when the next one is due.
     async fn save_if_due(&self) -> Result<Option<Timestamp>> {
-        let store = self.open().await?.store();
-        let newest = blocking(move || RepositorySnapshots::newest_time(&store)).await?;
+        let newest = self.newest_time().await?;
 
         // One from the future was taken by a wrong clock, and must not put off all others.
         let now = self.context.clock.now();

@@ -140,16 +140,7 @@ impl Job {
         let (request, action) = match &task {
             Task::Clean => return self.clean().await.map(drop),
             Task::SearchBackups => return self.search_backups().boxed().await,
-            Task::Undo => {
-                let operation = record.operation.context("no operation to undo")?;
-                let error = anyhow!(
-                    "interrupted by a restart of the server; the volume is still on node {}",
-                    place_of(&volume)?.node
-                );
-                return self
-                    .record_failure(&operation.request, operation.action, &error, claim.as_ref())
-                    .await;
-            }
+            Task::Undo => return self.end_interrupted(&volume, &record, claim.as_ref()).boxed().await,
             Task::ScheduledBackup => ("", Action::Backup),
             Task::Request(request) => (request.id.as_str(), request.action),
         };
@@ -184,6 +175,30 @@ impl Job {
         }
     }
 
+    /// Ends an operation that no job is running, after a restart or in a cluster that was restored from a snapshot.
+    async fn end_interrupted(
+        &self,
+        volume: &PersistentVolume,
+        record: &Record,
+        claim: Option<&PersistentVolumeClaim>,
+    ) -> Result<()> {
+        let operation = record.operation.as_ref().context("no operation to undo")?;
+        let interrupted = format!(
+            "interrupted by a restart of the server; the volume is still on node {}",
+            place_of(volume)?.node
+        );
+
+        let error = match self.complete_interrupted(volume, record, operation).await {
+            Ok(Some(message)) => {
+                tracing::info!(claim = %self.claim, action = operation.action.name(), "{message}");
+                return Ok(());
+            }
+            Ok(None) => anyhow!(interrupted),
+            Err(error) => error.context(interrupted),
+        };
+        self.record_failure(&operation.request, operation.action, &error, claim).await
+    }
+
     pub fn client(&self) -> &kube::Client {
         &self.environment.context.client
     }
@@ -211,6 +226,7 @@ impl Job {
             id,
             request: request.to_owned(),
             action,
+            previous_backup: None,
             target,
             suspended_affinity: None,
             is_switching: false,

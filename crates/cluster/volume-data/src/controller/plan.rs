@@ -28,7 +28,7 @@ const MAX_PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=
 /// What a job does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// The record has an operation that no job is running.
+    /// The record has an operation that no job is running. A backup that has reached the repository is completed instead.
     Undo,
     Request(Request),
     ScheduledBackup,
@@ -82,6 +82,11 @@ pub fn check_backup_annotation(claim: &PersistentVolumeClaim) -> Result<()> {
 pub fn satisfies_schedule(backup: &Backup, schedule: &Schedule, now: Timestamp) -> bool {
     let next = schedule.next(&backup.time.to_zoned(TimeZone::UTC));
     !backup.is_of_earlier_volume && backup.time <= now && next.is_some_and(|next| next.timestamp() > now)
+}
+
+/// The volume's own newest backup, if it is later than `previous`. `backups` has the oldest first.
+pub fn backup_after(backups: &[Backup], previous: Timestamp) -> Option<&Backup> {
+    backups.last().filter(|backup| !backup.is_of_earlier_volume && backup.time > previous)
 }
 
 /// A volume, and what concerns it.

@@ -43,6 +43,24 @@ fn a_bucket_and_the_passphrase_bring_back_a_destroyed_data_directory() {
     server.wait_for("skiff volume restore db -n shop", "restored backup");
     server.wait_for_counter("server-1");
     assert_eq!(server.run(&format!("cat {DIRECTORY}/only-copy")), "rows");
+
+    // The snapshot was taken during the backup, which has succeeded all the same.
+    let listed = server.volume("list");
+    assert!(!listed.contains("failed"), "{listed}");
+    assert_eq!(server.run(list), snapshots);
+
+    // It may also be from before the backup's files had arrived, or they never did.
+    for (previous, expected) in [("2999", "backup failed: interrupted"), ("1970", "failures: 0")] {
+        server.run(&format!(
+            r#"record='{{"version": 1, "hasSearched": true, "backedUp": "'$(date -u +%FT%TZ)'",
+                 "operation": {{"id": "a", "request": "", "action": "Backup", "previousBackup": "{previous}-01-01T00:00:00Z"}}}}'
+               skiff kubectl annotate --overwrite pv --all "volume.skiff.dev/record=$record""#
+        ));
+        server.wait_for(
+            "skiff volume list -n shop | tee listed; echo failures: $(grep -c 'backup failed' listed)",
+            expected,
+        );
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use settings::config_file::ConfigFileFlags;
 use settings::recorded::Recorded;
 use tokio_util::sync::CancellationToken;
 
-use crate::archive::{self, FORMAT};
+use crate::archive::{self, FORMAT, Header, Reader, WrongPassphrase};
 use crate::flags::{StorageFlags, check_s3_is_complete, parse_name};
 use crate::in_repository::{self, LATEST};
 use crate::record::{GivenFlags, ServerRecord};
@@ -24,6 +24,9 @@ use crate::save::Installation;
 use crate::space::lacks_space;
 use crate::support::{format_unix_time, print_line, run_interruptibly};
 use crate::{directory, listing, restore, unsealed};
+
+/// How many of the repository's snapshots are tried with a passphrase that does not open the newest.
+const MAX_ALTERNATIVES: usize = 20;
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
 const ALIASES: [&str; 21] = [
@@ -207,7 +210,9 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
     match flags.command {
         SnapshotCommand::Save { file, name } => save(&installation, file, &name),
         SnapshotCommand::List => listing::list(&installation),
-        SnapshotCommand::Verify { snapshot } => verify(&installation, &snapshot),
+        SnapshotCommand::Verify { snapshot } => {
+            verify(&installation, &snapshot).map_err(|error| suggest_earlier(&installation, &snapshot, error))
+        }
         SnapshotCommand::Restore { snapshot, force, only } => {
             let mut file = open_snapshot(&installation, &snapshot)?;
             let restored = if only.is_empty() {
@@ -215,10 +220,13 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
             } else {
                 restore::restore_files(&installation, &mut file, &only)
             };
-            restored.with_context(|| format!("cannot restore {}", snapshot.display()))
+            let restored = restored.with_context(|| format!("cannot restore {}", snapshot.display()));
+            restored.map_err(|error| suggest_earlier(&installation, &snapshot, error))
         }
         SnapshotCommand::Delete { unsealed: true, .. } => unsealed::delete(&installation),
-        SnapshotCommand::Delete { names, .. } => names.iter().try_for_each(|name| delete(&installation, name)),
+        SnapshotCommand::Delete { names, .. } => {
+            names.iter().try_for_each(|name| delete(&installation, name))
+        }
         SnapshotCommand::Prune { name } => prune(&installation, &name),
     }
 }
@@ -256,6 +264,50 @@ fn suggest_another_disk(error: anyhow::Error) -> anyhow::Error {
         return anyhow!("{error:#}. To save it on another disk, run `skiff snapshot save FILE`");
     }
     error
+}
+
+/// The servers may have had different passphrases, or a new one. Any snapshot has the key of all backups, but going back to an
+/// earlier state is the user's decision.
+fn suggest_earlier(installation: &Installation, snapshot: &Path, error: anyhow::Error) -> anyhow::Error {
+    if snapshot != Path::new(LATEST) || !error.is::<WrongPassphrase>() {
+        return error;
+    }
+
+    match find_newest_that_opens(installation) {
+        Ok(Some((name, header))) => anyhow!(
+            "{error:#}. This passphrase opens the earlier {name}, taken {} on {}. Name that one to go without the later changes \
+             of objects; volumes still get their latest backups",
+            format_unix_time(header.created),
+            header.node
+        ),
+        Ok(None) => error,
+        Err(failure) => anyhow!("{error:#}. Earlier snapshots could not be tried: {failure:#}"),
+    }
+}
+
+fn find_newest_that_opens(installation: &Installation) -> Result<Option<(String, Header)>> {
+    let Some(location) = Location::of(&installation.storage)? else { return Ok(None) };
+    let repository = location.open()?;
+    let passphrase = installation.storage.passphrase()?;
+
+    for entry in in_repository::list(&repository)?.into_iter().skip(1).take(MAX_ALTERNATIVES) {
+        let file = open_in_repository(installation, &repository, &in_repository::path_of(&entry.name))?;
+        match Reader::open(Box::new(file), passphrase.as_deref()) {
+            Ok(reader) if reader.header.is_encrypted() => return Ok(Some((entry.name, reader.header))),
+            Err(error) if !error.is::<WrongPassphrase>() => {
+                tracing::warn!("skipping {}: {error:#}", entry.name)
+            }
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
+fn open_in_repository(installation: &Installation, repository: &Store, path: &str) -> Result<File> {
+    match repository {
+        Store::Directory(root) => open_file(&root.join(path)),
+        Store::S3(bucket) => download(installation, bucket, path),
+    }
 }
 
 /// A snapshot in the volume repository.
@@ -305,10 +357,7 @@ fn open_snapshot(installation: &Installation, snapshot: &Path) -> Result<File> {
 
     if is_elsewhere && let Some(found) = find_in_repository(installation, &text)? {
         print_line(&format!("reading {}", found.location));
-        return match &found.repository {
-            Store::Directory(root) => open_file(&root.join(&found.path)),
-            Store::S3(bucket) => download(installation, bucket, &found.path),
-        };
+        return open_in_repository(installation, &found.repository, &found.path);
     }
     let is_in_s3 = text.starts_with("s3://") || (is_elsewhere && installation.uses_s3());
     if !is_in_s3 {

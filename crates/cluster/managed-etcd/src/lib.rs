@@ -36,7 +36,7 @@ mod version;
 
 pub use flags::HaFlags;
 pub use program::check_installed_etcd;
-pub use protocol::LocalServer;
+pub use protocol::{LocalServer, SharedPassphrase};
 pub use server::HighAvailability;
 pub use settings::Settings;
 pub use token::TokenAcceptor;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
+use anyhow::Result;
 use data_dir::layout::{CA, ENCRYPTION_KEYS, NODE_TOKEN, SERVICE_ACCOUNT_KEY};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +36,17 @@ pub struct LocalServer {
     pub has_node: bool,
     /// Its settings that the other servers must share.
     pub settings: Settings,
+    /// Its passphrase of snapshots.
+    pub passphrase: Option<Arc<dyn SharedPassphrase>>,
+}
+
+/// Compares two servers' passphrases of snapshots without sending one. A passphrase may change while its server runs, so it is not
+/// among the [`Settings`]. Both methods block.
+pub trait SharedPassphrase: std::fmt::Debug + Send + Sync {
+    /// What a joining server needs for [`Self::check`]. `None` if any may join.
+    fn describe(&self) -> Result<Option<String>>;
+    /// Refuses to join a server with this description, unless the passphrase is the same.
+    fn check(&self, description: &str) -> Result<()>;
 }
 
 #[derive(Serialize, Deserialize)]
@@ -42,6 +55,8 @@ pub struct ClusterDescription {
     /// etcd's cluster version, once the member has stored it.
     pub etcd: Option<Minor>,
     pub settings: Settings,
+    /// From [`SharedPassphrase::describe`]. For 0.5: it sends none.
+    pub passphrase: Option<String>,
 }
 
 /// A server that wants to join. It listens on etcd's ports during the request.

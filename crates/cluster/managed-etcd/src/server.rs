@@ -29,7 +29,7 @@ use crate::settings::{self, Settings};
 use crate::sources::Sources;
 use crate::token::TokenAcceptor;
 use crate::tuning::Tuning;
-use crate::version::{Minor, Requirement};
+use crate::version::Requirement;
 use crate::{account, nodes, process};
 
 /// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
@@ -44,11 +44,9 @@ pub struct HighAvailability {
     tuning: Tuning,
     /// `--etcd-image`.
     image: Option<String>,
-    /// The verified connection to the server that is joined.
-    session: Option<Session>,
+    /// The verified connection to the server that is joined, and what that says of its cluster.
+    contacted: Option<(Session, ClusterDescription)>,
     learned: Settings,
-    /// The version of etcd in the cluster that is joined, if its server says.
-    cluster_etcd: Option<Minor>,
     service: Option<Arc<JoinService>>,
     member: Option<Member>,
     process_reports: Reports,
@@ -126,11 +124,10 @@ impl HighAvailability {
         let mut this = HighAvailability {
             programs: Programs { files: files.clone(), sources: None },
             tuning: if is_managed { flags.tuning()? } else { Default::default() },
-            cluster_etcd: None,
             image: flags.etcd_image.clone(),
             learned: files.read_record()?.map(|record| record.learned).unwrap_or_default(),
             url: flags.server_url().map(str::to_owned),
-            session: None,
+            contacted: None,
             service: None,
             member: None,
             process_reports: Reports::default(),
@@ -146,9 +143,8 @@ impl HighAvailability {
                 return Ok(None);
             };
             let Some((session, cluster)) = contacted? else { return Ok(None) };
-            this.session = Some(session);
-            this.learned = cluster.settings;
-            this.cluster_etcd = cluster.etcd;
+            this.learned.clone_from(&cluster.settings);
+            this.contacted = Some((session, cluster));
         }
         Ok(Some(this))
     }
@@ -359,16 +355,18 @@ impl HighAvailability {
         }
 
         // A resumed join has no session yet, and needs one only now that its learner was dropped.
-        let contacted = if self.session.is_none() { self.contact_server().await? } else { None };
-        let (session, settings, cluster_etcd) = match (&self.session, &contacted) {
-            (Some(session), _) => (session, &self.learned, self.cluster_etcd),
-            (None, Some((session, cluster))) => (session, &cluster.settings, cluster.etcd),
-            (None, None) => return Ok(JoinOutcome::ShuttingDown),
+        let contacted = if self.contacted.is_none() { self.contact_server().await? } else { None };
+        let Some((session, cluster)) = self.contacted.as_ref().or(contacted.as_ref()) else {
+            return Ok(JoinOutcome::ShuttingDown);
         };
 
+        let settings = &cluster.settings;
         settings::check(&local.settings, settings)?;
+        if let (Some(own), Some(description)) = (local.passphrase.clone(), cluster.passphrase.clone()) {
+            small_code::spawn_blocking(move || own.check(&description)).await??;
+        }
 
-        let requirement = cluster_etcd.map_or(Requirement::Any, Requirement::Cluster);
+        let requirement = cluster.etcd.map_or(Requirement::Any, Requirement::Cluster);
         let program = self.programs.for_new_member(requirement).await?;
         let etcd = program.version.minor;
         let record = joining::join_as_learner(session, &self.files, local, settings, etcd).await?;

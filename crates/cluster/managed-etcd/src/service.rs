@@ -89,7 +89,9 @@ impl JoinHandler for JoinService {
                     self.membership()?;
                     let version = VERSION.to_owned();
                     let settings = self.local.settings.clone();
-                    json!(ClusterDescription { version, etcd: self.etcd_version(), settings })
+                    let passphrase = self.describe_passphrase().await;
+                    let passphrase = passphrase.map_err(|error| conflict(format!("{error:#}")))?;
+                    json!(ClusterDescription { version, etcd: self.etcd_version(), settings, passphrase })
                 }
                 ADD_SERVER => {
                     let candidate = serde_json::from_value(request.body);
@@ -127,6 +129,11 @@ impl JoinService {
             conflict("that server runs no etcd member; restart it with --cluster-init, or give all servers the same \
                       --datastore-endpoint".to_owned())
         })
+    }
+
+    async fn describe_passphrase(&self) -> Result<Option<String>> {
+        let Some(passphrase) = self.local.passphrase.clone() else { return Ok(None) };
+        small_code::spawn_blocking(move || passphrase.describe()).await?
     }
 
     fn etcd_version(&self) -> Option<Minor> {
@@ -263,7 +270,13 @@ mod tests {
 
     fn local() -> LocalServer {
         let address = [192, 0, 2, 1].into();
-        LocalServer { name: "one".to_owned(), address, has_node: true, settings: BTreeMap::new() }
+        LocalServer {
+            name: "one".to_owned(),
+            address,
+            has_node: true,
+            settings: BTreeMap::new(),
+            passphrase: None,
+        }
     }
 
     #[test]

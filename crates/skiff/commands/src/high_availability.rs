@@ -26,6 +26,7 @@ pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<A
         address: flags.node.address(),
         has_node: !flags.disable_agent,
         settings,
+        passphrase: Some(Arc::new(flags.installation()?)),
     };
     Ok(ha.configure(server, &mut flags.datastore))
 }

@@ -440,6 +440,7 @@ impl ServerConfig {
         certificates.pki.save_cluster_keys()?;
         let datastore = store.open(&certificates.pki.ca_lineage()).await?;
         stored_version::check(&*datastore.store()).await?;
+        flags.installation()?.check_new_server(&datastore).await?;
         let server = self.start_api_server(flags, &certificates, &datastore).await?;
         stored_version::record(&*datastore.store()).await;
 

@@ -15,6 +15,11 @@ const MAX_RATIO: usize = 256;
 /// Far above any real revision, and far enough below `i64::MAX` to add to it.
 const MAX_REVISION: u64 = 1 << 60;
 
+/// The file has its checksum, but does not decrypt.
+#[derive(Debug, thiserror::Error)]
+#[error("the passphrase is wrong, or the snapshot was altered")]
+pub(crate) struct WrongPassphrase;
+
 fn damage_error(what: &str) -> anyhow::Error {
     anyhow!("the snapshot is damaged: {what}")
 }
@@ -160,7 +165,7 @@ impl Records<'_> {
             let Some(opened) = cipher.open(chunk) else {
                 // If the checksum fails too, the cause is damage and not the passphrase.
                 self.input.finish()?;
-                bail!("the passphrase is wrong, or the snapshot was altered");
+                bail!(WrongPassphrase);
             };
             chunk = opened;
         }

@@ -208,10 +208,17 @@ fn an_earlier_bucket_goes_on_without_a_passphrase_until_an_upgrade_demands_one()
            http://127.0.0.1:5000/backups/on-demand-server-1-1",
         repository().display()
     ));
-    let problem = server.wait_for("skiff why", "still has plain-text snapshots…s3://backups/on-demand-server-1-");
-    assert_shows(&server.refusal("skiff snapshot delete --unsealed --s3-folder script"), "has no sealed snapshot");
+    let problem =
+        server.wait_for("skiff why", "still has plain-text snapshots…s3://backups/on-demand-server-1-");
+    assert_shows(
+        &server.refusal("skiff snapshot delete --unsealed --s3-folder script"),
+        "has no sealed snapshot",
+    );
     let (_, remedy) = problem.split_once("run there: ").expect("a command");
-    assert_shows(&server.run(remedy.lines().next().expect("a line")), "kept s3://backups/on-demand-server-1-1,…deleted s3://");
+    assert_shows(
+        &server.run(remedy.lines().next().expect("a line")),
+        "kept s3://backups/on-demand-server-1-1,…deleted s3://",
+    );
     assert_eq!(server.run("skiff snapshot list | awk '/false.*s3:/ {print $1}'"), "on-demand-server-1-1");
     server.wait_for("skiff why", "No problems found");
 
@@ -221,26 +228,43 @@ fn an_earlier_bucket_goes_on_without_a_passphrase_until_an_upgrade_demands_one()
 }
 
 #[test]
-fn servers_with_different_passphrases_are_reported_until_they_have_the_same() {
+fn a_server_joins_only_with_the_clusters_passphrase_which_can_change_one_server_at_a_time() {
     let network = Cluster::machine("sealed-servers", Form::Server);
     network.prepare();
     let first = Host::start(&network, "server-1", "172.30.0.11");
     let second = Host::start(&network, "server-2", "172.30.0.12");
-    for (server, role) in [(&first, "--cluster-init"), (&second, "--server https://172.30.0.11:6443")] {
-        server.add_binary();
-        server.run(&format!(
-            "echo {0} >passphrase-{0}
-             skiff install server --disable-agent {role} --token a-long-token-for-this-test \
-               --etcd-snapshot-passphrase-file passphrase-{0} --volume-backup-repository $PWD/repository",
-            server.name
-        ));
-        server.wait_for("skiff kubectl get --raw /readyz", "ok");
+    let common = "--disable-agent --token a-long-token-for-this-test";
+    let sealed = |file: &str| {
+        format!("--etcd-snapshot-passphrase-file {file} --volume-backup-repository $PWD/repository")
+    };
+    let joining = format!("server {common} --server https://172.30.0.11:6443");
+
+    first.add_binary();
+    first.run(&format!("echo old >first; skiff install server {common} --cluster-init {}", sealed("first")));
+    first.wait_for("skiff snapshot verify latest-in-repository", "is intact");
+
+    second.add_binary();
+    for (flags, expected) in [(sealed("second"), "has another one"), (String::new(), "has none")] {
+        let refusal = second.refusal(&format!("echo new >second; timeout 60 skiff {joining} {flags}"));
+        assert_shows(&refusal, &format!("{expected}…Copy the --etcd-snapshot-passphrase-file"));
     }
+    assert!(!first.run("skiff etcd list").contains("server-2"));
+    second.run(&format!("echo old >second; skiff install {joining} {}", sealed("second")));
+    second.wait_for("skiff kubectl get --raw /readyz", "ok");
+
+    second.run("echo new >second; systemctl restart skiff-server");
     first.wait_for(
         "skiff why",
         "Node server-2…cannot be restored with the passphrase of these servers…server-1",
     );
 
-    second.run("cp passphrase-server-1 passphrase-server-2; systemctl restart skiff-server");
+    // Whoever has only the earlier passphrase learns what it still opens.
+    second.run("skiff snapshot save repository/cluster-snapshots/cluster-new-9000000000");
+    assert_shows(
+        &first.refusal("skiff snapshot restore latest-in-repository -d other --passphrase-file first --volume-backup-repository $PWD/repository"),
+        "the passphrase is wrong…opens the earlier cluster-…on server-1",
+    );
+
+    first.run("echo new >first");
     first.wait_for("skiff why", "No problems found");
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::decode::MAX_BYTES;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args, Command};
@@ -132,6 +132,27 @@ struct AuditWebhookFlags {
 }
 
 impl AuditFlags {
+    /// Refuses half a configuration. Reads no file.
+    pub fn check_is_complete(&self) -> Result<()> {
+        let has_log = self.log.audit_log_path.is_some();
+        let has_webhook = self.webhook.audit_webhook_config_file.is_some();
+        ensure!(has_log || is_default(&self.log), "the --audit-log-* flags require --audit-log-path");
+        ensure!(
+            has_webhook || is_default(&self.webhook),
+            "the --audit-webhook-* flags require --audit-webhook-config-file"
+        );
+
+        match (self.audit_policy_file.is_some(), has_log || has_webhook) {
+            (false, true) => bail!(
+                "nothing would be audited: --audit-log-path and --audit-webhook-config-file require --audit-policy-file"
+            ),
+            (true, false) => bail!(
+                "nothing would be audited: --audit-policy-file requires --audit-log-path or --audit-webhook-config-file"
+            ),
+            _ => Ok(()),
+        }
+    }
+
     /// Validates the flags and reads their files. `None` if nothing is audited. It writes nothing.
     pub fn config(&self) -> Result<Option<AuditConfig>> {
         let policy = match &self.audit_policy_file {
@@ -142,19 +163,8 @@ impl AuditFlags {
         };
         let log = self.log.settings()?;
         let webhook = self.webhook.settings()?;
-
-        let has_backend = log.is_some() || webhook.is_some();
-        let Some(policy) = policy else {
-            ensure!(
-                !has_backend,
-                "nothing would be audited: --audit-log-path and --audit-webhook-config-file require --audit-policy-file"
-            );
-            return Ok(None);
-        };
-        ensure!(
-            has_backend,
-            "nothing would be audited: --audit-policy-file requires --audit-log-path or --audit-webhook-config-file"
-        );
+        self.check_is_complete()?;
+        let Some(policy) = policy else { return Ok(None) };
 
         let is_strict = log.as_ref().is_some_and(|log| log.queue.mode == Mode::BlockingStrict)
             || webhook.as_ref().is_some_and(|webhook| webhook.queue.mode == Mode::BlockingStrict);
@@ -182,10 +192,7 @@ fn is_default<T: Args + PartialEq>(flags: &T) -> bool {
 
 impl AuditLogFlags {
     fn settings(&self) -> Result<Option<LogConfig>> {
-        let Some(path) = self.audit_log_path.clone() else {
-            ensure!(is_default(self), "the --audit-log-* flags require --audit-log-path");
-            return Ok(None);
-        };
+        let Some(path) = self.audit_log_path.clone() else { return Ok(None) };
 
         let log = LogSettings {
             path,
@@ -221,10 +228,7 @@ impl AuditLogFlags {
 
 impl AuditWebhookFlags {
     fn settings(&self) -> Result<Option<WebhookConfig>> {
-        let Some(path) = &self.audit_webhook_config_file else {
-            ensure!(is_default(self), "the --audit-webhook-* flags require --audit-webhook-config-file");
-            return Ok(None);
-        };
+        let Some(path) = &self.audit_webhook_config_file else { return Ok(None) };
 
         let queue = QueueFlags {
             mode: self.audit_webhook_mode,

@@ -61,13 +61,26 @@ pub async fn install(flags: installer::install::InstallFlags) -> Result<()> {
 /// Parses the command line of a service that `install` is about to start, and refuses one that would not start.
 fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
     let service = parse_service(command, origin)?;
-    // While an image is built, the files that the flags name may still be missing.
+    let command = Flags::try_parse_from(service.line.words())?.command;
+
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
-        let flags = Flags::try_parse_from(service.line.words())?;
-        check_service(&service, &flags.command)?;
-        warn_of_host_changes(&flags.command);
+        check_service(&service, &command)?;
+        warn_of_host_changes(&command);
+    } else if let Command::Server(flags) = &command {
+        // While an image is built, the files that the flags name may still be missing.
+        check_without_files(flags).map_err(|error| service.line.locate(error))?;
     }
     Ok(service)
+}
+
+/// Refuses half a configuration of S3 or of auditing.
+fn check_without_files(flags: &ServerFlags) -> Result<()> {
+    // The server logs the warnings.
+    let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
+    let mut problems = Problems::default();
+    problems.check(flags.snapshots.check_s3_is_complete());
+    problems.check(flags.components.check_audit_is_complete());
+    problems.into_result()
 }
 
 /// Parses the command line of a running service, and refuses one with which this release would not start.

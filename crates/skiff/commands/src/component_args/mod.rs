@@ -108,6 +108,12 @@ impl ComponentArgs {
         }
     }
 
+    /// Refuses half a configuration of auditing. Reads no file.
+    pub fn check_audit_is_complete(&self) -> Result<()> {
+        let flags = parse_args::<ApiserverSettings>(&apiserver::options::PROGRAM, &self.kube_apiserver_arg);
+        flags.and_then(|flags| flags.audit.check_is_complete()).context("--kube-apiserver-arg")
+    }
+
     fn apiserver(&self, config: &mut apiserver::Config) -> Result<GateSettings> {
         let mut args = self.kube_apiserver_arg.clone();
         if !args.iter().any(|arg| arg.replace('_', "-").contains("kubelet-preferred-address-types=")) {

@@ -41,6 +41,31 @@ fn installing_again_keeps_flags_and_variables() {
 }
 
 #[test]
+fn an_image_gets_no_half_configuration_but_may_lack_its_files() {
+    let cluster = Cluster::machine("install-halves", Form::Server);
+    let install = |settings: &str, flags: &str| {
+        cluster.inside(&format!(
+            "cd {}; mkdir -p image/etc/skiff; echo '{settings}' >image/etc/skiff/config.yaml
+             {} install --root image server {flags} 2>&1 || echo refused, with $(ls image image/etc | xargs)",
+            cluster.state().display(),
+            binary().display()
+        ))
+    };
+    let policy = "kube-apiserver-arg: [audit-policy-file=/later/policy.yaml]";
+
+    for (settings, flags, expected) in [
+        ("", "--etcd-s3-bucket backups", "no effect without --etcd-s3"),
+        ("etcd-s3: true", "", "config.yaml: line 1…requires --etcd-s3-bucket"),
+        (policy, "", "nothing would be audited"),
+    ] {
+        let said = install(settings, flags);
+        assert_shows(&said, expected);
+        assert!(said.ends_with("refused, with image: etc image/etc: skiff"), "{said}");
+    }
+    assert_shows(&install(policy, "--kube-apiserver-arg audit-log-path=-"), "the service was not started");
+}
+
+#[test]
 fn installing_again_never_restarts_a_server_into_a_refusal() {
     let network = Cluster::machine("reinstall-checks", Form::Server);
     network.prepare();

@@ -204,6 +204,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "datastore",
             "dns",
             "host",
+            "import",
             "join",
             "kubelet",
             "managed-etcd",

@@ -116,3 +116,4 @@ pub use config::Config;
 pub use kubelet::{Error, check_host, run, run_with_volume_sessions};
 pub use local_path::thaw_paused_pods;
 pub use server::ServerError;
+pub use volumes::host_volumes_of_pods;

@@ -37,6 +37,8 @@ const RECOVERY_FLAGS: [&str; 2] = [PASSPHRASE_FLAG, "--volume-backup-repository"
 pub struct Kept {
     data_dir: PathBuf,
     volumes: Vec<PathBuf>,
+    /// Resolved. They are only named: none of them is Skiff's to remove.
+    static_volumes: Vec<PathBuf>,
     snapshots: Vec<PathBuf>,
     others: Vec<PathBuf>,
     final_snapshot: Option<PathBuf>,
@@ -134,6 +136,21 @@ impl Kept {
         Ok(kept)
     }
 
+    /// Adds the paths of PersistentVolumes, except those that are empty or lie in a directory that is named already.
+    pub fn add_static_volumes(&mut self, paths: &[PathBuf]) {
+        let mut named = Vec::from_iter(self.volumes.iter().map(|directory| real_path(directory)));
+        let mut paths = Vec::from_iter(paths.iter().map(|path| real_path(path)));
+        // A directory comes before what it contains.
+        paths.stable_sort();
+
+        for path in paths {
+            if !is_empty(&path) && !named.iter().any(|directory| path.starts_with(directory)) {
+                named.push(path.clone());
+                self.static_volumes.push(path);
+            }
+        }
+    }
+
     /// Keeps a repeated uninstall from taking what is left of the store for the cluster, and servers from starting on it.
     pub fn begin_removal(&self) -> Result<()> {
         // Nothing behind a symlink is removed.
@@ -161,7 +178,11 @@ impl Kept {
     /// Resolves the paths while all symlinks still exist.
     pub fn describe(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (what, directories) in [("volumes", &self.volumes), ("snapshots", &self.snapshots)] {
+        for (what, directories) in [
+            ("volumes", &self.volumes),
+            ("static volumes", &self.static_volumes),
+            ("snapshots", &self.snapshots),
+        ] {
             let mut directories =
                 Vec::from_iter(directories.iter().map(|directory| show(&real_path(directory))));
             directories.stable_sort();
@@ -186,12 +207,18 @@ impl Kept {
     pub fn resolved(&self) -> Kept {
         let resolve =
             |directories: &[PathBuf]| Vec::from_iter(directories.iter().map(|path| real_path(path)));
-        Kept { volumes: resolve(&self.volumes), snapshots: resolve(&self.snapshots), ..Kept::default() }
+        Kept {
+            volumes: resolve(&self.volumes),
+            static_volumes: self.static_volumes.clone(),
+            snapshots: resolve(&self.snapshots),
+            ..Kept::default()
+        }
     }
 
     /// Forgets the directories that are gone or empty.
     pub fn remaining(mut self) -> Kept {
         self.volumes.retain(|directory| !is_empty(directory));
+        self.static_volumes.retain(|directory| !is_empty(directory));
         self.snapshots.retain(|directory| !is_empty(directory));
         self
     }

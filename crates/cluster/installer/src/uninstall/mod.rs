@@ -7,6 +7,7 @@
 mod data_dir;
 mod iptables;
 mod kept;
+mod static_volumes;
 pub mod stop;
 
 use std::path::{Path, PathBuf};
@@ -174,12 +175,15 @@ async fn stop_and_save(
         }
     }
 
+    let static_volumes = if flags.keep_data { Vec::new() } else { static_volumes::find(data_dir).await };
+
     let locks = stop_processes(data_dir, &["disable", "--now"]).await?;
     if flags.keep_data {
         return Ok((Kept::default(), locks));
     }
 
     let mut kept = Kept::find(data_dir, server.as_ref())?;
+    kept.add_static_volumes(&static_volumes);
     if takes_snapshot && let Some(server) = &server {
         let saved = kept.save_final_snapshot(server).await;
         saved.context(WAYS_OUT).context("Skiff is stopped and disabled")?;

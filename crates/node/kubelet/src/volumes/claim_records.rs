@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::VolumeManager;
 use crate::files;
-use crate::paths::Paths;
+use crate::paths::{Paths, agent_dir_in};
 use crate::pod::uid;
 
 const VERSION: u32 = 1;
@@ -99,6 +99,26 @@ pub(crate) fn pods_with_volume(
         }
     }
     Ok(uids)
+}
+
+/// The paths of the hostPath and local PersistentVolumes that the pods of a data directory have.
+pub fn host_volumes_of_pods(data_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut found = Vec::new();
+    for pod_dir in
+        files::list(&agent_dir_in(data_dir).join("pods"))?.iter().filter(|entry| entry.is_directory())
+    {
+        for link in files::list(&pod_dir.join(CLAIMS_DIR))?.iter().filter(|entry| entry.is_link()) {
+            let recorded =
+                ClaimRecord::read_file(&link.with_extension("json"))?.and_then(|record| record.local_path);
+            let path = recorded.map_or_else(|| offload::fs::read_link(link), Ok)?;
+
+            // What the kubelet or a CSI driver mounts has the pod's UID in its path.
+            if !path.iter().any(|name| Some(name) == pod_dir.file_name()) {
+                found.push(path);
+            }
+        }
+    }
+    Ok(found)
 }
 
 impl VolumeManager {

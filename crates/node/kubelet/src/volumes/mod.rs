@@ -53,6 +53,7 @@ use crate::runtime::Runtime;
 use crate::standard_paths::cni::CniDirectories;
 use crate::volume_ownership;
 
+pub use claim_records::host_volumes_of_pods;
 pub(crate) use claim_records::{CLAIMS_DIR, pods_with_volume};
 pub(crate) use env_files::env_files;
 pub(crate) use images::RuntimeImageMounts;

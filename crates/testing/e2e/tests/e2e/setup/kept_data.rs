@@ -79,6 +79,12 @@ fn volumes_of_a_path_pattern_are_named_when_kept_and_erased_on_request() {
     let server = Host::start(&network, "server-1", "172.30.0.11");
     install(&server, "--etcd-snapshot-dir /var/lib/skiff/own");
 
+    let volume =
+        "{apiVersion: v1, kind: PersistentVolume, metadata: {name: own}, spec: {capacity: {storage: 1Gi},
+        accessModes: [ReadWriteOnce], hostPath: {path: /var/lib/static, type: DirectoryOrCreate}}}";
+    create(&server, &[volume, &claim("storageClassName: '', volumeName: own"), POD]);
+    server.wait_for("skiff kubectl exec db -- touch /data/rows && echo written", "written");
+
     for (name, base) in [("inside", ""), ("outside", "nodePath: /var/lib/big")] {
         let class = format!(
             "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: {name}}}, provisioner: rancher.io/local-path,
@@ -89,7 +95,10 @@ fn volumes_of_a_path_pattern_are_named_when_kept_and_erased_on_request() {
         server.wait_for(&format!("skiff kubectl exec {name} -- touch /data/rows && echo written"), "written");
     }
 
-    let report = server.run("skiff uninstall; ls /var/lib/skiff/storage/team/inside/rows");
+    // As on an agent, only the machine's own files tell of the volumes.
+    let report = server.run("skiff stop; skiff uninstall; ls /var/lib/skiff/storage/team/inside/rows");
+    assert_shows(&report, "kept the static volumes in /var/lib/static");
+    assert_eq!(report.matches("static volumes").count(), 1, "{report}");
     assert_shows(&report, "kept the volumes in /var/lib/big…kept the volumes in /var/lib/skiff/storage");
 
     install(&server, "--etcd-snapshot-dir /var/lib/skiff/own");
@@ -144,9 +153,11 @@ fn the_uninstall_script_of_k3s_cannot_delete_imported_volumes() {
     create(&server, &[POD]);
     server.wait_for(READ_ROWS, "only-copy…later");
 
-    // k3s finds them at their old path.
+    // k3s finds them at their old path. A volume that no pod has is named too.
+    server.run("mkdir /var/lib/unused; touch /var/lib/unused/rows");
+    create(&server, &[&volume.replace(directory, "/var/lib/unused").replace("pvc-1", "unused")]);
     assert_shows(
         &server.run(&format!("skiff uninstall --delete-data; cat {directory}/rows")),
-        "only-copy…later",
+        "kept the static volumes in /var/lib/rancher/k3s-storage\nkept the static volumes in /var/lib/unused\nonly-copy…later",
     );
 }

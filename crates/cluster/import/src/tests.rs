@@ -127,7 +127,7 @@ fn packaged_traefik() -> Value {
 }
 
 fn report_of(objects: &[Value], machine: &Machine) -> Report {
-    let single = ["flannel-backend", "node-name", "write-kubeconfig-mode", "etcd-s3-secret-key"]
+    let single = ["flannel-backend", "node-name", "write-kubeconfig-mode", "etcd-s3", "etcd-s3-secret-key"]
         .map(|name| Arg::new(name).long(name));
     let lists = ["disable", "enable", "kube-apiserver-arg"]
         .map(|name| Arg::new(name).long(name).action(ArgAction::Append));
@@ -242,6 +242,20 @@ fn each_machine_gets_its_flags_without_secrets_and_without_the_old_cluster() {
     let report = report_of(&objects, &machine);
     assert!(report.lost_encryption.is_empty());
     assert_concerns(&report, &[], &["lacks settings"]);
+}
+
+#[test]
+fn snapshots_in_s3_need_a_passphrase() {
+    let objects = [k3s_node("a", "server --etcd-s3 false"), k3s_node("b", "server --etcd-s3")];
+    let mut machine = Machine::default();
+    assert_concerns(
+        &report_of(&objects, &machine),
+        &["needs a passphrase for its snapshots, and would not start on: b."],
+        &[],
+    );
+
+    machine.skiff_settings.insert("etcd-snapshot-passphrase-file".to_owned(), vec!["/p".to_owned()]);
+    assert_concerns(&report_of(&objects, &machine), &[], &["passphrase"]);
 }
 
 #[test]

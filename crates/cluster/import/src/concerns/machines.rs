@@ -78,6 +78,8 @@ pub fn check_settings(configurations: &[Configuration], machine: &Machine) -> Ve
         "Add them on every server.",
     ));
 
+    concerns.extend(check_passphrase(configurations, &machine.skiff_settings));
+
     if mentions(&first_server.settings, "kube-apiserver-arg", ENCRYPTION_CONFIG) {
         concerns.push(Concern::new(
             "The imported objects are not yet encrypted with your EncryptionConfiguration.".to_owned(),
@@ -101,6 +103,26 @@ pub fn check_settings(configurations: &[Configuration], machine: &Machine) -> Ve
 
     concerns.extend(check_paths(first_server, machine));
     concerns
+}
+
+/// k3s uploads snapshots without a passphrase, and Skiff does not.
+fn check_passphrase(configurations: &[Configuration], present: &Settings) -> Option<Concern> {
+    let is_on = |settings: &Settings, key: &str| {
+        let value = settings.get(key).and_then(|values| values.last());
+        value.is_some_and(|value| {
+            !matches!(value.to_lowercase().as_str(), "" | "false" | "f" | "no" | "off" | "0")
+        })
+    };
+    if is_on(present, "etcd-snapshot-passphrase-file") || is_on(present, "etcd-snapshot-allow-plaintext") {
+        return None;
+    }
+
+    let uploading = configurations.iter().filter(|configuration| is_on(&configuration.settings, "etcd-s3"));
+    Concern::about(
+        &Vec::from_iter(uploading.map(|configuration| configuration.node.clone())),
+        "With etcd-s3, a server needs a passphrase for its snapshots, and would not start on",
+        "Write a random one into a file, name that in etcd-snapshot-passphrase-file on every server, and keep a copy elsewhere.",
+    )
 }
 
 /// k3s's hardening guide puts the audit policy and the admission configuration into its data directory.

@@ -229,12 +229,17 @@ fn one_file_must_not_contradict_itself() {
 }
 
 #[test]
-fn a_slip_in_a_key_is_refused_and_another_programs_key_is_skipped() {
+fn an_unknown_key_is_refused_with_a_suggestion() {
     for (text, expected) in [
         ("quiet: true\nlabels:\n- a", "line 2: labels: unknown setting; did you mean label?"),
         ("data_dir: /d", "line 1: data_dir: unknown setting; did you mean data-dir?"),
         ("with_node_id: true", "did you mean with-node-id?"),
         ("clu-init: true", "did you mean cluster-init?"),
+        ("kube-api-arg: [a=b]", "did you mean kube-apiserver-arg?"),
+        ("disable-traefik: true", "did you mean disable: [traefik]?"),
+        ("no_service_lb: true", "did you mean disable: [servicelb]?"),
+        ("enable-traefik: true", "did you mean enable: [traefik]?"),
+        ("profile: cis", "line 1: profile: unknown setting; `skiff agent --help` lists the flags"),
         ("prot: 1", "did you mean port?"),
         ("kubeconfig: /k", "did you mean kubelet-arg: [kubeconfig=VALUE]?"),
         ("config: /other", "line 1: config: a file cannot name another"),
@@ -242,12 +247,6 @@ fn a_slip_in_a_key_is_refused_and_another_programs_key_is_skipped() {
         let error = complete(&[("config.yaml", text)], "agent").expect_err(text);
         assert!(error.contains(expected), "{text}: {error}");
     }
-
-    let (_, warnings) = complete(&[("config.yaml", "profile: cis")], "server").expect("RKE2's");
-    assert_eq!(
-        warnings,
-        ["config.yaml: line 1: profile: unknown setting, skipped; `skiff server --help` lists the flags"]
-    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Decides about a key of a file that is no flag of the command. A slip in the name of a known one is refused, since the setting
-//! would be lost. Any other key may be that of another version or distribution, and is skipped, as in k3s.
+//! Decides about a key of a file that is no flag of the command. Unless it is one of the other role or of k3s, it is refused,
+//! since the setting would be lost. No rule for slips finds them all, so those rules only choose the suggestion.
 
 use clap::Command;
 use field_support::spelling;
@@ -7,6 +7,7 @@ use field_support::spelling;
 use super::component_args::component_of;
 use super::file_flags::find_flag;
 use super::{ROLES, k3s};
+use crate::packaged::COMPONENTS;
 
 /// What becomes of a key.
 pub(super) enum Verdict {
@@ -41,16 +42,27 @@ pub(super) fn evaluate(program: &Command, command: &Command, key: &str) -> Verdi
     if !is_role && intended.is_none_or(|name| find_flag(command, name).is_none()) {
         return Verdict::Irrelevant;
     }
-    if let Some(name) = intended {
-        return Verdict::Refused(format!("unknown setting; did you mean {name}?"));
-    }
-    match find_component_list(program, command, key) {
-        Some(list) => Verdict::Refused(format!("unknown setting; did you mean {list}: [{key}=VALUE]?")),
-        None => Verdict::Skipped(format!(
-            "unknown setting, skipped; `skiff {} --help` lists the flags",
-            command.get_name()
-        )),
-    }
+
+    let suggestion = suggest_packaged(key)
+        .or(intended.map(str::to_owned))
+        .or_else(|| find_component_list(program, command, key).map(|list| format!("{list}: [{key}=VALUE]")));
+    Verdict::Refused(match suggestion {
+        Some(suggestion) => format!("unknown setting; did you mean {suggestion}?"),
+        None => format!("unknown setting; `skiff {} --help` lists the flags", command.get_name()),
+    })
+}
+
+/// The entry of `disable` or `enable` for a key such as `disable-traefik`.
+fn suggest_packaged(key: &str) -> Option<String> {
+    let key = key.to_lowercase().replace('_', "-");
+    let (list, component) = match key.split_once('-')? {
+        ("disable" | "no", "deploy") => return Some("disable".to_owned()),
+        ("disable" | "no", name) => ("disable", spelling::find_intended(name, &COMPONENTS)?),
+        // The others are on by default.
+        ("enable", name) => ("enable", spelling::find_intended(name, &["traefik"])?),
+        _ => return None,
+    };
+    Some(format!("{list}: [{component}]"))
 }
 
 /// Whether a key of several words only has some of them cut short, as `volume-backup-repo` does.

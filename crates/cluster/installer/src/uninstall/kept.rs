@@ -1,4 +1,5 @@
-//! What `skiff uninstall` keeps of a data directory unless it is told to delete it: volumes, snapshots, and a final snapshot.
+//! What `skiff uninstall` keeps of a data directory unless it is told to delete it: volumes, snapshots, the user's files, and a
+//! final snapshot.
 
 use std::path::{Path, PathBuf};
 
@@ -20,6 +21,8 @@ use crate::service::{ParseService, Service};
 const REMOVAL_HAS_BEGUN: &[u8] = b"1 uninstall\n";
 
 const DEFAULT_SNAPSHOTS: &str = "server/snapshots";
+/// Where users put manifests, image archives and drop-ins. No snapshot has a node's.
+const USERS_DIRECTORIES: [&str; 4] = ["server/manifests", "agent/etc", "agent/images", "agent/pod-manifests"];
 /// The beginnings of the names of the store's own subdirectories. Users may keep snapshots in any other, as k3s does.
 const STORE_DIRECTORIES: [&str; 3] = ["damaged-", "lost+found", "replaced-"];
 /// Symlinks to the storage directories that were configured, to the volumes in a StorageClass's `nodePath`, and to each `nodePath`
@@ -40,6 +43,7 @@ pub struct Kept {
     /// Resolved. They are only named: none of them is Skiff's to remove.
     static_volumes: Vec<PathBuf>,
     snapshots: Vec<PathBuf>,
+    users_files: Vec<PathBuf>,
     others: Vec<PathBuf>,
     final_snapshot: Option<PathBuf>,
     passphrase_file: Option<PathBuf>,
@@ -130,6 +134,9 @@ impl Kept {
         kept.snapshots.extend(path_flag_value(&words, &["--etcd-snapshot-dir"]));
         kept.snapshots.retain(|directory| !is_empty(directory));
 
+        kept.users_files.extend(USERS_DIRECTORIES.map(|name| data_dir.join(name)));
+        kept.users_files.retain(|directory| !is_empty(directory));
+
         kept.others.extend(RECOVERY_FLAGS.iter().filter_map(|flag| path_flag_value(&words, &[*flag])));
         kept.others.retain(|path| path.is_present());
         kept.passphrase_file = path_flag_value(&words, &[PASSPHRASE_FLAG]);
@@ -165,7 +172,7 @@ impl Kept {
     /// All that must stay, each as it is named below `resolved_data_dir`, and with its symlinks resolved.
     pub fn paths(&self, resolved_data_dir: &Path) -> Vec<PathBuf> {
         let mut paths = Vec::new();
-        for path in self.volumes.iter().chain(&self.snapshots).chain(&self.others) {
+        for path in [&self.volumes, &self.snapshots, &self.users_files, &self.others].into_iter().flatten() {
             paths.extend(path.strip_prefix(&self.data_dir).map(|below| resolved_data_dir.join(below)));
             paths.push(real_path(path));
         }
@@ -181,6 +188,7 @@ impl Kept {
         for (what, directories) in [
             ("volumes", &self.volumes),
             ("static volumes", &self.static_volumes),
+            ("files", &self.users_files),
             ("snapshots", &self.snapshots),
         ] {
             let mut directories =

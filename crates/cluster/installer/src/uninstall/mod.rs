@@ -92,10 +92,10 @@ impl InstallationFlags {
 pub struct UninstallFlags {
     #[command(flatten)]
     installation: InstallationFlags,
-    /// Keep the whole data directory, including images and the store; by default only volumes and snapshots stay
+    /// Keep the whole data directory, including images and the store; by default only volumes, snapshots and your own files stay
     #[arg(long)]
     pub keep_data: bool,
-    /// Also erase the volumes and snapshots in the data directory, and take no final snapshot
+    /// Also erase the volumes, snapshots, manifests and image archives in the data directory, and take no final snapshot
     #[arg(long, conflicts_with_all = ["keep_data", "root"])]
     pub delete_data: bool,
     /// Do not take a final snapshot of a server; its volumes and earlier snapshots stay

@@ -50,7 +50,10 @@ fn an_uninstalled_cluster_comes_back_with_its_volumes() {
     assert_shows(&refusal, "nothing was deleted…--no-snapshot");
     server.run("mv /etc/skiff/away /etc/skiff/passphrase");
 
-    let report = server.run("skiff uninstall");
+    let own_files = "agent/pod-manifests/.notes server/manifests/.git agent/images/busybox.tar";
+    server.run("cd /var/lib/skiff; mkdir -p agent/pod-manifests server/manifests; touch agent/pod-manifests/.notes server/manifests/.git");
+    let report = server.run(&format!("skiff uninstall; cd /var/lib/skiff; ls {own_files}"));
+    assert_eq!(report.matches("kept the files in").count(), 3, "{report}");
     assert_shows(
         &report,
         "kept the volumes in /var/lib/skiff/storage…kept the snapshots in /var/lib/skiff/server/db/own",

@@ -224,10 +224,6 @@ fn a_runtime_restart_loses_no_pod() {
             machine.config.runtime_endpoint = Some(runtime.socket.clone());
             machine.start();
             machine.node_ready(true).await;
-            let refusal = check_with(&machine, Some("/run/other.sock")).expect_err("the pod would run twice");
-            assert!(refusal.contains("rmp --all --force"), "{refusal}");
-            check_with(&machine, None).expect("it is the same daemon");
-
             let process = host::process::Identity::read(&runtime.pid_file).expect("it was noted");
             let arguments = process.arguments();
             process.kill().expect("killed");
@@ -243,6 +239,11 @@ fn a_runtime_restart_loses_no_pod() {
             assert_eq!(pid_of(container_id(&before)), pid, "the same process as before");
             let after = machine.api.get(&path).expect("it is there");
             assert_eq!((restarts(&after["status"]), is_ready(&after["status"])), (0, true));
+
+            let refusal = check_with(&machine, Some("/run/other.sock")).expect_err("the pod would run twice");
+            assert!(refusal.contains("rmp --all --force"), "{refusal}");
+            check_with(&machine, None).expect("it is the same daemon");
+
             kill_container(&before);
             machine.status(&path, "healed", |status| restarts(status) == 1 && is_ready(status)).await;
             machine.api.delete_pod(&path, 1);

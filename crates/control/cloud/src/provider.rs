@@ -207,11 +207,15 @@ pub struct Route {
 pub trait Routes: Send + Sync {
     /// All routes to instances, including those that others created.
     async fn list(&self) -> ProviderResult<Vec<Route>>;
-    /// Creates the route, or points it at this instance.
+    /// Creates the route. Fails if the range has a route that may be someone else's.
     async fn create(&self, route: &Route) -> ProviderResult<()>;
+    /// Points a listed route at this instance.
+    async fn replace(&self, route: &Route) -> ProviderResult<()> {
+        self.create(route).await
+    }
     /// Removes the route of a range.
     async fn delete(&self, route: &Route) -> ProviderResult<()>;
-    /// Whether routes carry their cluster's name, so that `create` and `delete` leave those of other clusters alone.
+    /// Whether routes carry their cluster's name, so that `replace` and `delete` leave those of other clusters alone.
     fn has_owners(&self) -> bool {
         true
     }

@@ -102,7 +102,7 @@ impl Controller {
         for (node, routes) in &plan.nodes {
             let mut node_failure = None;
             for route in routes {
-                if let Err(error) = create_route(cloud, route, &foreign).await {
+                if let Err(error) = write_route(cloud, route, &existing, &foreign).await {
                     let note = format!(
                         "Could not create route {} for node {}: {error}",
                         route.cidr,
@@ -151,15 +151,17 @@ impl Controller {
     }
 }
 
-/// Creates a route, unless that would take its range from another cluster.
-async fn create_route(cloud: &dyn Routes, route: &Route, foreign: &[Route]) -> Result<(), ProviderError> {
-    match foreign.iter().find(|other| other.cidr == route.cidr) {
-        None => cloud.create(route).await,
-        Some(other) => Err(ProviderError::Permanent(format!(
-            "it already leads to {}, which is not a node of this cluster. Give each cluster its own pod CIDR, or delete that \
-             route if it is left over",
-            other.provider_id
-        ))),
+/// Only a route that was listed and is not foreign is replaced. Another cluster may have created one since.
+async fn write_route(
+    cloud: &dyn Routes,
+    route: &Route,
+    existing: &[Route],
+    foreign: &[Route],
+) -> Result<(), ProviderError> {
+    if existing.iter().any(|other| other.cidr == route.cidr && !foreign.contains(other)) {
+        cloud.replace(route).await
+    } else {
+        cloud.create(route).await
     }
 }
 

@@ -60,7 +60,7 @@ impl KnownMachines {
         self.0.extend(current.into_iter().map(str::to_owned));
     }
 
-    /// The working routes that may be another cluster's.
+    /// The routes that may be another cluster's.
     pub(super) fn find_foreign(&self, existing: &[Route]) -> Vec<Route> {
         let is_known = |route: &Route| self.0.iter().any(|known| same_machine(&route.provider_id, known));
         existing.iter().filter(|route| !route.blackhole && !is_known(route)).cloned().collect()

@@ -394,7 +394,9 @@ async fn routes_are_created_moved_and_deleted() {
     };
     aws.create(&to(&one)).await.expect("made");
     assert_eq!(aws.list().await, Ok(vec![to(&one)]));
-    aws.create(&to(&two)).await.expect("moved");
+    aws.create(&to(&one)).await.expect("made before");
+    aws.create(&to(&two)).await.expect_err("another cluster may have been faster");
+    aws.replace(&to(&two)).await.expect("moved");
     assert_eq!(aws.list().await, Ok(vec![to(&two)]));
     aws.delete(&to(&two)).await.expect("removed");
     aws.delete(&to(&two)).await.expect("removed before");

@@ -36,7 +36,7 @@ pub struct CloudControllerManagerFlags {
     #[arg(long)]
     pub cloud_config: Option<PathBuf>,
     /// Name that identifies this cluster's cloud resources; by default a unique one, which is recorded in the cluster
-    #[arg(long)]
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub cluster_name: Option<String>,
     /// Create cloud routes to the pod CIDR of each node
     #[arg(long, default_value_t = true, num_args = 0..=1, require_equals = true, default_missing_value = "true", action = ArgAction::Set)]
@@ -93,11 +93,10 @@ impl CloudControllerManagerFlags {
             Some(path) => read_yaml("--cloud-config", path)?,
             None => String::new(),
         };
-        let cluster_name = match (&self.cluster_name, self.cloud_provider.as_str()) {
-            (Some(name), _) => name.clone(),
-            (None, "aws" | "azure" | "gce") => crate::cluster_name::resolve(context).await?,
+        let cluster_name = match self.cloud_provider.as_str() {
+            "aws" | "azure" | "gce" => crate::cluster_name::resolve(context, self.cluster_name.as_deref()).await?,
             // No other provider marks anything.
-            (None, _) => String::new(),
+            _ => String::new(),
         };
 
         let environment = Environment::of_process(context.clock.clone(), context.entropy.clone());

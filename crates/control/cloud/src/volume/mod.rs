@@ -26,6 +26,7 @@ use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{StorageClass, VolumeAttachment};
 
+pub(crate) use self::plan::provisioned_handle;
 use crate::config::Config;
 use crate::informers::{Informers, start_informer};
 use crate::provider::{Provider, ProviderError, ProviderResult, Volumes};

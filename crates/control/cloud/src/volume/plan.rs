@@ -65,7 +65,7 @@ pub(super) fn csi_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) ->
 }
 
 /// The cloud's ID of a volume that this provisioner created.
-pub(super) fn provisioned_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
+pub(crate) fn provisioned_handle<'a>(volume: &'a PersistentVolume, provisioner: &str) -> Option<&'a str> {
     let created_by = volume.metadata.annotations.as_ref()?.get(PROVISIONED_BY)?;
     if created_by != provisioner {
         return None;

@@ -190,6 +190,9 @@ impl RequestHandler {
         // Before routing, so that a client without permission cannot learn which resources exist.
         self.authorize(&user, &parsed).await?;
         state.observation.metrics.authorized();
+        if parsed.info.is_resource && borrows_exempt_identity(sender, &user) {
+            Box::pin(self.registry.cache.catch_up()).await?;
+        }
 
         if parsed.info.tunnel_node().is_some() {
             return Box::pin(connect::accept(&self.tunnels, &user, &parsed.info, parts)).await;
@@ -432,6 +435,11 @@ fn parse_query(uri: &http::Uri) -> Result<Query, ApiError> {
         return Ok(Query::default());
     }
     Query::parse(uri.query().unwrap_or_default())
+}
+
+/// Whether a client acts as a user who gets Secrets without a quorum. Its right to do so may have ended, so it needs the quorum.
+fn borrows_exempt_identity(sender: Sender, user: &UserInfo) -> bool {
+    sender == Sender::Impersonator && (user.in_group(authz::MASTERS) || crate::limits::is_system(user))
 }
 
 /// Authentication removes the headers of an impersonation, so this comes before it.

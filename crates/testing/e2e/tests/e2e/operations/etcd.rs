@@ -227,6 +227,10 @@ fn tools_read_the_last_known_state(cluster: &LocalCluster, name: &str) {
     let printed = cluster.on("node-1", &format!("{get} {flag} 2>&1")).expect("the last known state");
     assert!(printed.contains(name) && printed.contains("Warning: the store has no quorum"), "{printed}");
 
+    let secrets = "/api/v1/secrets?resourceVersion=0 --as ann --as-group system:masters";
+    let error = cluster.on("node-1", &format!("exec kubectl {kubeconfig} get --raw {secrets}"));
+    assert!(error.expect_err("the right to impersonate may have ended").contains("has no quorum"));
+
     let why = format!("exec {skiff} why configmap/{name} {kubeconfig}");
     let printed = cluster.on("node-1", &why).expect("an explanation");
     assert!(printed.contains("this is the last known state"), "{printed}");

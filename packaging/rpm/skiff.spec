@@ -31,7 +31,11 @@ agent" with the server's URL and a token.
 [ "$1" -gt 1 ] || exit 0
 installed=$(/usr/bin/skiff --version | sed -n 's/.*+skiff-\([0-9]*\.[0-9]*\).*/\1/p')
 case $installed in
-  "" | %{previous_release} | %{own_release} | %{next_release}) exit 0 ;;
+  "" | %{previous_release} | %{own_release} | %{next_release})
+    # It is put back if the new one refuses the service's settings.
+    [ ! -e /usr/bin/skiff ] || ln -f /usr/bin/skiff /usr/bin/.skiff.previous
+    exit
+    ;;
 esac
 if printf '%%s\n' "$installed" %{own_release} | sort --version-sort --check=quiet; then
   echo "skiff: the installed $installed is too old for %{version}; upgrade to %{previous_release} first. Nothing was changed." >&2
@@ -46,22 +50,20 @@ runs_package() { grep -qs '^ExecStart="/usr/bin/skiff"' "/etc/systemd/system/ski
 if [ -e /usr/local/bin/skiff ]; then
   echo "skiff: /usr/local/bin/skiff hides the packaged binary. To switch, repeat your 'skiff install' command with /usr/bin/skiff, then remove the old file." >&2
 fi
+
+if [ -d /run/systemd/system ] && { runs_package server || runs_package agent; } && ! /usr/bin/skiff service check-upgrade; then
+  # Otherwise the next start or reboot would fail.
+  [ ! -e /usr/bin/.skiff.previous ] || mv -f /usr/bin/.skiff.previous /usr/bin/skiff
+  echo "skiff: the service keeps its binary, and was not restarted. Remove the cause ('skiff install' changes its flags), and then run: dnf reinstall skiff" >&2
+  exit 1
+fi
+rm -f /usr/bin/.skiff.previous
+
 [ -d /run/systemd/system ] || exec /usr/bin/skiff service refresh
 if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
   echo "skiff: cannot load br_netfilter, which pods need. Install the modules of this kernel." >&2
 fi
 
-if { runs_package server || runs_package agent; } && ! /usr/bin/skiff service check-upgrade; then
-  # Otherwise the next restart or reboot would fail.
-  for role in server agent; do
-    pid=$(systemctl show --property MainPID --value skiff-$role)
-    if [ "${pid:-0}" != 0 ]; then
-      install "/proc/$pid/exe" /usr/bin/.skiff.previous && sync /usr/bin/.skiff.previous && mv -f /usr/bin/.skiff.previous /usr/bin/skiff
-    fi
-  done
-  echo "skiff: the service keeps its binary, and was not restarted. Remove the cause ('skiff install' changes its flags), and then run: dnf reinstall skiff" >&2
-  exit 1
-fi
 if runs_package server && systemctl is-active --quiet skiff-server && ! /usr/bin/skiff upgrade --snapshot-only; then
   echo "skiff: the server was not restarted. To upgrade without a snapshot, run: systemctl restart skiff-server" >&2
   exit 1

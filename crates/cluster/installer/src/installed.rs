@@ -9,7 +9,7 @@ use settings::config_file;
 
 use crate::environment::{self, EnvironmentFile};
 use crate::processes::{data_dir_of, path_flag_value};
-use crate::service::{ROLES, UNIT_DIRECTORY, unit_name};
+use crate::service::{ParseService, ROLES, Service, UNIT_DIRECTORY, unit_name};
 use crate::{openrc, units};
 
 /// What the files of systemd or OpenRC say about a role.
@@ -52,6 +52,13 @@ impl Installed {
             }
         }
         Some(command)
+    }
+
+    /// The settings with which the service would start. `None` if the role is not installed.
+    pub fn parse(&self, parse: ParseService) -> Result<Option<Service>> {
+        let mut origin = Origin { environment: Default::default(), directory: "/".into(), root: "/".into() };
+        self.add_variables_to(&mut origin);
+        self.command.as_ref().map(|command| parse(command, &origin)).transpose()
     }
 
     fn variable(&self, name: &str) -> Option<String> {

@@ -11,6 +11,7 @@ use host::process::ProcessError;
 use join::skew::{self, Skew};
 use offload::PathExt;
 
+use crate::installed::Installed;
 use crate::machines::client::Client;
 use crate::machines::plan::{self, Machine};
 use crate::machines::survey;
@@ -105,7 +106,14 @@ pub(crate) async fn check_replacement(parse: ParseService, flags: ServiceFlags) 
             .with_context(|| format!("this is {VERSION}, and the installed {role} has {installed}"))?;
 
         // A package has replaced the file by now, but not the process.
-        let Some(process) = ServiceProcess::find(&binary, role)? else { continue };
+        let Some(process) = ServiceProcess::find(&binary, role)? else {
+            if flags == ServiceFlags::Kept {
+                Installed::read(Path::new("/"), role)?.parse(parse).with_context(|| {
+                    format!("{VERSION} would not start with the settings of the stopped {role}")
+                })?;
+            }
+            continue;
+        };
         if installed == VERSION && is_same_file(Path::new(&format!("/proc/{}/exe", process.pid)), &binary) {
             continue;
         }

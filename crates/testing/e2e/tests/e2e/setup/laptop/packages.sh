@@ -34,6 +34,23 @@ refuses "go back to $previous first" install_deb "$oldest.deb"
 cmp /usr/bin/skiff "$SKIFF_BINARY"
 says "install ok installed" dpkg --status skiff
 
+# A service whose settings this release refuses keeps its binary, also while it is stopped.
+add_refused_service() {
+  mkdir -p /run/systemd/system /etc/systemd/system
+  printf '[Service]\nExecStart="/usr/bin/skiff" "server" "--removed-flag"\n' >/etc/systemd/system/skiff-server.service
+}
+remove_service() { rm -r /run/systemd/system /etc/systemd/system/skiff-server.service; }
+
+install_deb "$previous.deb"
+add_refused_service
+refuses "keeps its binary" install_deb "$state"/packages/*.deb
+refuses "keeps its binary" dpkg --no-triggers --configure skiff
+says "skiff-$previous" /usr/bin/skiff --version
+remove_service
+dpkg --no-triggers --configure skiff
+cmp /usr/bin/skiff "$SKIFF_BINARY"
+test -z "$(find /usr/bin -name '.skiff.*')"
+
 install_deb "$previous.deb"
 dpkg --no-triggers --purge skiff
 
@@ -43,5 +60,11 @@ refuses "upgrade to $previous first" install_rpm "$state"/packages/*.rpm
 says "skiff-$oldest" /usr/bin/skiff --version
 
 install_rpm "$previous.rpm"
-install_rpm "$state"/packages/*.rpm
+add_refused_service
+# Depending on its version, rpm only warns when this script fails.
+install_rpm "$state"/packages/*.rpm >upgrade.log 2>&1 || true
+says "keeps its binary" cat upgrade.log
+says "skiff-$previous" /usr/bin/skiff --version
+remove_service
+rpm --dbpath "$PWD/installed" --nodeps --reinstall "$state"/packages/*.rpm
 cmp /usr/bin/skiff "$SKIFF_BINARY"

@@ -35,7 +35,10 @@ pub async fn resolve(context: &Context, given: Option<&str>) -> Result<String> {
                         status.message
                     );
                 };
-                tracing::warn!(error = status.message, "cannot record --cluster-name; always pass the same one");
+                tracing::warn!(
+                    error = status.message,
+                    "cannot record --cluster-name; always pass the same one"
+                );
                 return Ok(name.to_owned());
             }
             Err(error) => tracing::warn!(%error, "failed to read or record the cluster's name; retrying"),

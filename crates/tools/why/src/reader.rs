@@ -52,6 +52,15 @@ impl ResourcePath {
         }
     }
 
+    /// PersistentVolumeClaims, which every server has.
+    pub fn of_pvcs() -> ResourcePath {
+        ResourcePath {
+            path: "/api/v1/{}persistentvolumeclaims".to_owned(),
+            kind: "PersistentVolumeClaim".to_owned(),
+            is_namespaced: true,
+        }
+    }
+
     /// The path of a collection. `namespace` is ignored for cluster-scoped kinds.
     pub fn collection(&self, namespace: &str) -> String {
         if self.is_namespaced {

@@ -113,8 +113,11 @@ impl Routes for Aws {
             Err(failure) => return Err(failure.into()),
         }
 
-        let Some(existing) = self.table_entries().await?.into_iter().find(|entry| entry.cidr == route.cidr) else {
-            return Err(ProviderError::Transient("the range has a route that EC2 does not list yet".to_owned()));
+        let Some(existing) = self.table_entries().await?.into_iter().find(|entry| entry.cidr == route.cidr)
+        else {
+            return Err(ProviderError::Transient(
+                "the range has a route that EC2 does not list yet".to_owned(),
+            ));
         };
         if existing.target == instance_id(&route.provider_id)? {
             return Ok(());

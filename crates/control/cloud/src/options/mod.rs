@@ -94,7 +94,9 @@ impl CloudControllerManagerFlags {
             None => String::new(),
         };
         let cluster_name = match self.cloud_provider.as_str() {
-            "aws" | "azure" | "gce" => crate::cluster_name::resolve(context, self.cluster_name.as_deref()).await?,
+            "aws" | "azure" | "gce" => {
+                crate::cluster_name::resolve(context, self.cluster_name.as_deref()).await?
+            }
             // No other provider marks anything.
             _ => String::new(),
         };

@@ -20,8 +20,11 @@ async fn provider(moto: &Moto) -> (Aws, String) {
 
 /// Has the next listing show a blackhole with this target, which moto never does.
 fn list_blackhole_once(moto: &Moto, target: &str) {
-    let route = format!("<destinationCidrBlock>{CIDR}</destinationCidrBlock>{target}<state>blackhole</state>");
-    let page = format!("<R><routeTableSet><item><routeSet><item>{route}</item></routeSet></item></routeTableSet></R>");
+    let route =
+        format!("<destinationCidrBlock>{CIDR}</destinationCidrBlock>{target}<state>blackhole</state>");
+    let page = format!(
+        "<R><routeTableSet><item><routeSet><item>{route}</item></routeSet></item></routeTableSet></R>"
+    );
     moto.fail("DescribeRouteTables", [Fault::Lie(page)]);
 }
 

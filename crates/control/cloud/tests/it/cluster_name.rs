@@ -37,8 +37,10 @@ fn traces_of_resources() -> [(&'static str, Value); 4] {
     let service = json!({"metadata": {"name": "web", "finalizers": finalizers},
         "spec": {"type": "LoadBalancer", "ports": [{"port": 80}]}});
     let mut volume = brought_disk();
-    volume["metadata"] = json!({"name": "new", "annotations": {"pv.kubernetes.io/provisioned-by": "ebs.aws.skiff.dev"}});
-    let lease = json!({"metadata": {"name": "cloud-controller-manager"}, "spec": {"holderIdentity": "earlier"}});
+    volume["metadata"] =
+        json!({"name": "new", "annotations": {"pv.kubernetes.io/provisioned-by": "ebs.aws.skiff.dev"}});
+    let lease =
+        json!({"metadata": {"name": "cloud-controller-manager"}, "spec": {"holderIdentity": "earlier"}});
     let routed = json!({"type": "NetworkUnavailable", "status": "False", "reason": "RouteCreated"});
     let node = json!({"metadata": {"name": "a"}, "status": {"conditions": [routed]}});
 

@@ -1,9 +1,10 @@
 //! `skiff history namespace/NAME --contents`: lists and recreates the objects that were deleted with a namespace.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 use api_machinery::terminal::escape;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
+use pod_rules::deleted_volumes::DeletedVolume;
 use serde_json::Value;
 use small_code::StableSort;
 
@@ -33,6 +34,7 @@ const FIRST_KINDS: [&str; 9] = [
 ];
 /// This comes last, because a new quota refuses objects until its usage is counted.
 const LAST_KIND: &str = "ResourceQuota";
+const PVC_MISSING: &str = "no workload is recreated while a PVC is missing; repeat the command, with --force to accept empty volumes";
 
 /// The last deletion of a namespace.
 struct Deletion {
@@ -78,6 +80,7 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
     let current = namespace.current(&namespace.path()).await?;
     revert::ensure_not_deleting(namespace, current.as_ref())?;
     let contents = Contents::read(namespace, &deletion).await?;
+    let has_unrecorded_pvc = report_unrecorded_pvcs(namespace, &deletion).await?;
 
     if current.is_none() {
         revert::recreate(namespace, &deletion.namespace, options).await?;
@@ -85,14 +88,10 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
     }
 
     let mut failures = 0;
-    let mut lacks_pvc = false;
+    let mut lacks_pvc = has_unrecorded_pvc && !options.is_forced;
     for object in &contents.objects {
         // A StatefulSet or an operator would create the PVC afresh, and start with no data.
-        if lacks_pvc && !FIRST_KINDS.contains(&object.target.resource.kind.as_str()) {
-            bail!(
-                "no workload is recreated while a PVC is missing; repeat the command, with --force to accept empty volumes"
-            );
-        }
+        ensure!(!lacks_pvc || FIRST_KINDS.contains(&object.target.resource.kind.as_str()), PVC_MISSING);
 
         let label = object.target.label();
         let outcome = if has_finished(&object.state) {
@@ -120,7 +119,22 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
         "{failures} of {} objects were not recreated; the command can be repeated",
         contents.objects.len()
     );
+    ensure!(!lacks_pvc, PVC_MISSING);
     Ok(())
+}
+
+/// Names the PVCs that went with the namespace but are missing from the history, and tells whether there are any.
+async fn report_unrecorded_pvcs(namespace: &Target, deletion: &Deletion) -> Result<bool> {
+    let unrecorded = volumes::find_unrecorded(namespace, &deletion.namespace).await?;
+    for DeletedVolume { claim, namespace_uid, .. } in &unrecorded {
+        let name = &namespace.name;
+        let message = format!(
+            "the history lacks the deletion of PersistentVolumeClaim {name}/{claim}; \
+             bring it back with `skiff volume undelete {claim} -n {name} --namespace-uid {namespace_uid}`"
+        );
+        eprintln!("Error: {}", escape(&message));
+    }
+    Ok(!unrecorded.is_empty())
 }
 
 async fn restore_object(

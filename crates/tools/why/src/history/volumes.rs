@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
+use pod_rules::deleted_volumes::{self, Report};
 use pod_rules::local_path::PROVISIONER;
 use pod_rules::volume_status::{REQUEST, Request, STATUS, Status};
 use pod_rules::volumes::{self, SELECTED_NODE};
@@ -16,6 +17,7 @@ use super::bindings::{self, ANNOTATIONS, PVC_BINDING_ANNOTATIONS, RECREATED_FROM
 use super::target::{Target, quote_refusal, read_optional, status_code};
 use super::timeline::Entry;
 use crate::hazards;
+use crate::reader::ResourcePath;
 
 /// A new PVC has had no other request.
 const REQUEST_ID: &str = "revert";
@@ -42,6 +44,50 @@ pub fn lacks_files(pvc: &Value) -> bool {
         None => meta::annotation(pvc, REQUEST)
             .is_some_and(|text| Request::decode(text).is_ok_and(|request| request.id == REQUEST_ID)),
     }
+}
+
+/// The volumes that nodes keep of a deleted namespace, and whose PVCs neither exist nor have a recorded deletion.
+/// A crash loses the newest history, and with etcd another server may have deleted them.
+pub async fn find_unrecorded(
+    namespace: &Target,
+    last_state: &Value,
+) -> Result<Vec<deleted_volumes::DeletedVolume>> {
+    let nodes = match read_optional(&namespace.client, "/api/v1/nodes").await {
+        // Such a user cannot get the files of an earlier namespace either.
+        Err(error) if status_code(&error) == Some(403) => None,
+        read => read?,
+    };
+    let reports = nodes
+        .iter()
+        .flat_map(|nodes| nodes["items"].array_or_empty())
+        .filter_map(|node| Some(Report::of(&serde_json::from_value(node["metadata"].clone()).ok()?).volumes));
+    let marked_at = last_state["metadata"]["deletionTimestamp"].str_or_empty().parse().ok();
+    let candidates: Vec<_> = reports
+        .flatten()
+        .filter(|kept| {
+            kept.namespace_uid == meta::uid(last_state) && !kept.is_copy && kept.deleted >= marked_at
+        })
+        .collect();
+
+    let mut unrecorded = Vec::new();
+    for kept in candidates {
+        let pvc = Target {
+            client: namespace.client.clone(),
+            resource: ResourcePath::of_pvcs(),
+            namespace: namespace.name.clone(),
+            name: kept.claim.clone(),
+            cluster_flags: Vec::new(),
+        };
+        let is_its_deletion = |entry: &Entry| {
+            entry.after.is_none()
+                && entry.before.as_ref().is_some_and(|before| before["spec"]["volumeName"] == kept.volume)
+        };
+        let changes = pvc.changes(&|entries| entries.iter().any(is_its_deletion)).await?;
+        if !changes.entries.iter().any(is_its_deletion) && pvc.current(&pvc.path()).await?.is_none() {
+            unrecorded.push(kept);
+        }
+    }
+    Ok(unrecorded)
 }
 
 /// The local-path volume that a PVC had when it was deleted.

@@ -279,6 +279,7 @@ fn a_deleted_namespace_comes_back_with_objects_that_work() {
     let cluster = Cluster::start("history-contents", Form::Server);
     fill_namespace(&cluster);
     let address = cluster.get("-n shop service web")["spec"]["clusterIP"].as_str().expect("an IP").to_owned();
+    let uid = cluster.kubectl("get namespace shop -o jsonpath={.metadata.uid}");
     cluster.kubectl("delete namespace shop --timeout=120s");
     cluster.kubectl(&format!("create service clusterip ip-taker --tcp=80 --clusterip={address}"));
     cluster.kubectl("create service nodeport port-taker --tcp=80 --node-port=30080");
@@ -310,4 +311,22 @@ fn a_deleted_namespace_comes_back_with_objects_that_work() {
             .expect_err("no namespace")
             .contains("applies to a namespace")
     );
+
+    // A node keeps the files of a PVC whose deletion the history has lost.
+    let kept = format!(
+        r#"{{"volume":"pvc-1","namespace":"shop","namespaceUid":"{uid}","claim":"lost","deleted":"2999-01-01T00:00:00Z"}}"#
+    );
+    cluster.apply(&format!(
+        r#"{{apiVersion: v1, kind: Node, metadata: {{name: another,
+             annotations: {{local-path.skiff.dev/deleted: '{{"version":1,"omitted":0,"volumes":[{kept}]}}'}}}}}}"#
+    ));
+    cluster.kubectl("-n shop delete deployment web");
+    let refusal = history(&cluster, "namespace/shop --contents --revert 2>&1").expect_err("a PVC is missing");
+    assert!(
+        refusal.contains(&format!("skiff volume undelete lost -n shop --namespace-uid {uid}")),
+        "{refusal}"
+    );
+    assert_eq!(cluster.kubectl("-n shop get deployments -o name"), "");
+    must(&cluster, "namespace/shop --contents --revert --force");
+    assert_eq!(cluster.kubectl("-n shop get deployments -o name"), "deployment.apps/web");
 }

@@ -54,6 +54,13 @@ struct Contents {
     entries: usize,
 }
 
+impl Contents {
+    /// Whether this copy has its original's time. tar's default format and some file systems keep only whole seconds.
+    fn has_time_of(&self, original: &Contents) -> bool {
+        self.modified == original.modified || self.modified == [original.modified[0], 0]
+    }
+}
+
 /// A directory as a survey has found it.
 struct Surveyed {
     /// Within the volume.
@@ -129,11 +136,13 @@ impl Inventory {
         let mut is_exact = copy.len() == self.directories.len();
         for Surveyed { path, contents, is_unfinished } in copy {
             let recorded = self.directories.get(&digest(&path));
-            is_exact &= recorded == Some(&contents);
+            is_exact &= recorded.is_some_and(|recorded| {
+                contents.entries == recorded.entries && contents.has_time_of(recorded)
+            });
 
             if let Some(recorded) = recorded
                 && contents.entries < recorded.entries
-                && (is_unfinished || contents.modified == recorded.modified)
+                && (is_unfinished || contents.has_time_of(recorded))
             {
                 let (found, expected) = (contents.entries, recorded.entries);
                 return Comparison::Incomplete { directory: path, found, expected };
@@ -301,6 +310,8 @@ mod tests {
                 1,
                 2,
             ),
+            // tar sets the directories' times also when its input ends early, but only to the second.
+            ("mkdir volume; tar -cC old --exclude wal/2 . | tar -xC volume", "wal", 1, 2),
             // As rsync leaves a directory that it has not reached.
             ("cp -a old volume; rm volume/wal/*; sleep 0.02; touch -r old/wal volume/wal", "wal", 0, 2),
         ] {
@@ -313,6 +324,7 @@ mod tests {
     fn a_complete_copy_passes_whatever_its_pod_has_deleted() {
         for (script, expected) in [
             ("cp -a old volume", Comparison::ExactCopy),
+            ("mkdir volume; tar -cC old . | tar -xC volume", Comparison::ExactCopy),
             ("cp -r old volume", Comparison::Other),
             ("rm -r old/wal/1 old/base; sleep 0.02; cp -a old volume", Comparison::Other),
             ("rm old/db.pid; mkdir volume; cp -a old/* volume", Comparison::Other),

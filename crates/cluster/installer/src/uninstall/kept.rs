@@ -77,14 +77,9 @@ pub fn read_server(data_dir: &Path, parse: ParseService) -> Result<Service> {
         return parse(process.arguments().get(1..).unwrap_or_default(), &origin);
     }
 
-    let installed = Installed::read(Path::new("/"), "server")?;
-    if let Some(command) = &installed.command {
-        let mut origin = Origin { environment: Default::default(), directory: "/".into(), root: "/".into() };
-        installed.add_variables_to(&mut origin);
-        let service = parse(command, &origin)?;
-        if real_path(&service.data_dir) == real_path(data_dir) {
-            return Ok(service);
-        }
+    let installed = Installed::read(Path::new("/"), "server")?.parse(parse)?;
+    if let Some(service) = installed.filter(|service| real_path(&service.data_dir) == real_path(data_dir)) {
+        return Ok(service);
     }
 
     let data_dir = data_dir.to_str().context("the data directory's path is not valid UTF-8")?;

@@ -13,7 +13,7 @@ use settings::config_file::ConfigFileFlags;
 use settings::recorded::Recorded;
 use tokio_util::sync::CancellationToken;
 
-use crate::archive::{self, FORMAT, Header, Reader, WrongPassphrase};
+use crate::archive::{self, Damaged, FORMAT, Header, Reader, WrongPassphrase};
 use crate::flags::{StorageFlags, check_s3_is_complete, parse_name};
 use crate::in_repository::{self, LATEST};
 use crate::record::{GivenFlags, ServerRecord};
@@ -269,7 +269,7 @@ fn suggest_another_disk(error: anyhow::Error) -> anyhow::Error {
 /// The servers may have had different passphrases, or a new one. Any snapshot has the key of all backups, but going back to an
 /// earlier state is the user's decision.
 fn suggest_earlier(installation: &Installation, snapshot: &Path, error: anyhow::Error) -> anyhow::Error {
-    if snapshot != Path::new(LATEST) || !error.is::<WrongPassphrase>() {
+    if snapshot != Path::new(LATEST) || !(error.is::<WrongPassphrase>() || error.is::<Damaged>()) {
         return error;
     }
 

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use api_client::Context;
 use api_client::events::{EventType, Recorder, node_reference};
 use api_client::problem::{ProblemReporter, UNSEALED_SNAPSHOTS};
 
-use crate::archive::Reader;
+use crate::archive::{self, Reader};
 use crate::key_files::{self, KeyFiles, SERVICE_ACCOUNT_KEY, STORE_KEYS};
 use crate::s3::{Bucket, MAX_HEADERS, Object};
 use crate::save::Installation;
@@ -97,11 +97,11 @@ pub(crate) fn delete(installation: &Installation) -> Result<()> {
     let bucket = &inspector.bucket;
 
     let mut own = Vec::new();
-    let mut has_sealed = false;
+    let mut sealed = Vec::new();
     for object in inspector.list()? {
         match inspector.inspect(&object)? {
             Finding::OwnPlain => own.push(object.name),
-            Finding::OwnSealed => has_sealed = true,
+            Finding::OwnSealed => sealed.push(object),
             Finding::OtherPlain => print_line(&format!(
                 "kept {}, which is plain text, but does not have this cluster's keys",
                 bucket.location(&object.name)
@@ -114,17 +114,30 @@ pub(crate) fn delete(installation: &Installation) -> Result<()> {
         print_line(&format!("{} has no plain-text snapshot of this cluster", bucket.location("")));
         return Ok(());
     }
-    ensure!(
-        has_sealed,
-        "nothing was deleted, since {} has no sealed snapshot of this cluster; set a passphrase, and run `skiff snapshot save`",
-        bucket.location("")
-    );
+    let newest = sealed.first().with_context(|| {
+        format!(
+            "nothing was deleted, since {} has no sealed snapshot of this cluster; set a passphrase, and run `skiff snapshot save`",
+            bucket.location("")
+        )
+    })?;
+    check_can_be_restored(installation, bucket, newest).with_context(|| {
+        format!(
+            "nothing was deleted, since {} would not restore the cluster; run `skiff snapshot save`",
+            bucket.location(&newest.name)
+        )
+    })?;
 
     for name in own {
         bucket.delete(&name)?;
         print_line(&format!("deleted {}", bucket.location(&name)));
     }
     Ok(())
+}
+
+/// A sealed snapshot may be all that is left, so its header is not enough.
+fn check_can_be_restored(installation: &Installation, bucket: &Bucket, object: &Object) -> Result<()> {
+    let passphrase = installation.storage.passphrase()?.context("no passphrase is set")?;
+    archive::verify(&mut bucket.stream(object), Some(&passphrase)).map(drop)
 }
 
 /// What a server knows of its bucket. It reads each object once.

@@ -20,8 +20,13 @@ const MAX_REVISION: u64 = 1 << 60;
 #[error("the passphrase is wrong, or the snapshot was altered")]
 pub(crate) struct WrongPassphrase;
 
+/// The file is cut short or altered.
+#[derive(Debug, thiserror::Error)]
+#[error("the snapshot is damaged: {0}")]
+pub(crate) struct Damaged(String);
+
 fn damage_error(what: &str) -> anyhow::Error {
-    anyhow!("the snapshot is damaged: {what}")
+    anyhow!(Damaged(what.to_owned()))
 }
 
 fn is_within_limits(header: &Header) -> bool {

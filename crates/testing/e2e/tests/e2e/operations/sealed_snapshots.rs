@@ -214,6 +214,10 @@ fn an_earlier_bucket_goes_on_without_a_passphrase_until_an_upgrade_demands_one()
         &server.refusal("skiff snapshot delete --unsealed --s3-folder script"),
         "has no sealed snapshot",
     );
+    assert_shows(
+        &server.refusal("echo wrong >wrong; skiff snapshot delete --unsealed --passphrase-file wrong"),
+        "nothing was deleted…the passphrase is wrong",
+    );
     let (_, remedy) = problem.split_once("run there: ").expect("a command");
     assert_shows(
         &server.run(remedy.lines().next().expect("a line")),
@@ -263,6 +267,11 @@ fn a_server_joins_only_with_the_clusters_passphrase_which_can_change_one_server_
     assert_shows(
         &first.refusal("skiff snapshot restore latest-in-repository -d other --passphrase-file first --volume-backup-repository $PWD/repository"),
         "the passphrase is wrong…opens the earlier cluster-…on server-1",
+    );
+    first.run("truncate -s 2000 repository/cluster-snapshots/cluster-new-9000000000");
+    assert_shows(
+        &first.refusal("skiff snapshot verify latest-in-repository"),
+        "is damaged…opens the earlier cluster-",
     );
 
     first.run("echo new >first");

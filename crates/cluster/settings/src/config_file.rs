@@ -17,6 +17,8 @@ pub const DEFAULT_FILE: &str = "/etc/skiff/config.yaml";
 pub const VARIABLE: &str = "SKIFF_CONFIG_FILE";
 /// The most drop-ins in one directory.
 const MAX_DROP_INS: usize = 256;
+/// The ending of systemd's and the kubelet's drop-ins, and what editors on Windows add. Nobody turns a file off with these.
+const MISTAKEN_ENDINGS: [&str; 3] = [".conf", ".yaml.txt", ".yml.txt"];
 
 /// `--config`. [`crate::command_line`] applies it before the other flags are parsed.
 #[derive(Args, Clone, Debug)]
@@ -33,8 +35,8 @@ pub(crate) struct ConfigFile {
 }
 
 /// Reads the file and then its drop-ins. Only the default file may be missing together with its drop-ins.
-pub(crate) fn read_all(path: &Path, may_be_missing: bool) -> Result<Vec<ConfigFile>> {
-    let mut paths = drop_ins(path)?;
+pub(crate) fn read_all(path: &Path, may_be_missing: bool, dialect: Dialect) -> Result<Vec<ConfigFile>> {
+    let mut paths = drop_ins(path, dialect)?;
     let is_missing = matches!(path.lstat(), Err(error) if error.kind() == ErrorKind::NotFound);
     let is_required = paths.is_empty() && !may_be_missing;
     if !is_missing || is_required {
@@ -55,7 +57,7 @@ fn read(path: PathBuf) -> Result<ConfigFile> {
 }
 
 /// The `.yaml` and `.yml` files in `FILE.d`, in the order of their names. Hidden files, such as editors' locks, are skipped.
-fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
+fn drop_ins(file: &Path, dialect: Dialect) -> Result<Vec<PathBuf>> {
     let directory = file.with_added_extension("d");
     let failed = || format!("cannot read {}", directory.display());
     let entries = match offload::fs::read_dir(&directory) {
@@ -68,9 +70,16 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
         let entry = entry.with_context(failed)?;
         let name = entry.file_name().to_string_lossy().to_lowercase();
         let is_yaml = name.ends_with(".yaml") || name.ends_with(".yml");
-        if is_yaml && !name.starts_with('.') && !entry.path().is_directory() {
-            files.push(entry.path());
+        if name.starts_with('.') || entry.path().is_directory() {
+            continue;
         }
+
+        ensure!(
+            dialect == Dialect::K3s || !MISTAKEN_ENDINGS.iter().any(|ending| name.ends_with(ending)),
+            "{} would not be read; give it the ending .yaml, or .disabled",
+            entry.path().display()
+        );
+        files.extend(is_yaml.then(|| entry.path()));
         ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());
     }
 
@@ -80,7 +89,7 @@ fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
 
 /// The value of one key in the named file, or in the default one.
 pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
-    let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none())?;
+    let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none(), Dialect::Skiff)?;
     let last = files.into_iter().flat_map(|file| file.settings).rfind(|setting| setting.key == key);
     let Some(mut setting) = last else { return Ok(None) };
 
@@ -102,7 +111,7 @@ pub enum Dialect {
 /// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.
 pub fn values(file: &Path, dialect: Dialect) -> Result<BTreeMap<String, Vec<String>>> {
     let mut merged = BTreeMap::<String, Vec<String>>::new();
-    for file in read_all(file, true)? {
+    for file in read_all(file, true, dialect)? {
         for setting in file.settings {
             let values = merged.entry(setting.key.trim_end_matches('+').to_owned()).or_default();
             let adds_entries =

@@ -493,7 +493,11 @@ fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>>
     let path = Path::new(named.unwrap_or(DEFAULT_FILE.as_ref()));
     let below_root = origin.root.join(path.strip_prefix("/").unwrap_or(path));
     let use_root = named.is_none() || (path.is_absolute() && below_root.is_present());
-    config_file::read_all(if use_root { &below_root } else { path }, named.is_none())
+    config_file::read_all(
+        if use_root { &below_root } else { path },
+        named.is_none(),
+        config_file::Dialect::Skiff,
+    )
 }
 
 /// The subcommand, and the index of the word after it.

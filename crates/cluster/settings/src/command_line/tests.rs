@@ -118,6 +118,10 @@ fn drop_ins_apply_in_the_order_of_their_names() {
         "server --label=a --label=b --label=c --label=d --log-level=debug --mode=0644 --port=2"
     );
     assert_eq!(words(&[("config.yaml.d/a.yaml", "quiet: true")], "agent"), "agent --quiet");
+
+    let error =
+        complete(&[("config.yaml.d/a.conf", "quiet: true")], "agent").expect_err("it would be dropped");
+    assert!(error.contains("config.yaml.d/a.conf would not be read"), "{error}");
     assert_eq!(words(&[], "agent"), "agent");
 }
 

@@ -1,6 +1,7 @@
 //! Translates a pod's spec into CRI configuration. Pure: ConfigMaps, IP addresses and the node's resolver are passed
 //! in.
 
+mod capabilities;
 mod container;
 mod dns;
 mod downward;
@@ -22,6 +23,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::pod::{name, namespace, uid};
 
+pub(crate) use capabilities::verify_dropped_capabilities;
 pub(crate) use container::{
     CRITICAL_ANNOTATION, ContainerParts, POD_RESOURCES_ANNOTATION, RESOURCES_ANNOTATION, ROUND_ANNOTATION,
     SIDECAR_ANNOTATION, add_recorded_container, container_config, record_round,

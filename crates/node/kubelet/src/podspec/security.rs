@@ -1,14 +1,12 @@
-//! Users, capabilities, namespaces and profiles: a container's own settings over its pod's.
+//! Users, namespaces and profiles: a container's own settings over its pod's.
 
 use cri::messages::{
-    Capability, Int64Value, LinuxContainerSecurityContext, NamespaceMode, NamespaceOption, ProfileType,
-    SeLinuxOption, SecurityProfile, SupplementalGroupsPolicy,
+    Int64Value, LinuxContainerSecurityContext, NamespaceMode, NamespaceOption, ProfileType, SeLinuxOption,
+    SecurityProfile, SupplementalGroupsPolicy,
 };
-use k8s_openapi::api::core::v1::{
-    AppArmorProfile, Container, Pod, PodSecurityContext, SeccompProfile, SecurityContext,
-};
+use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, PodSecurityContext, SeccompProfile};
 
-use super::ConfigError;
+use super::{ConfigError, capabilities};
 use crate::pod::{full_name, spec};
 
 /// Paths that the default `procMount` hides.
@@ -113,7 +111,7 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
     let apparmor = app_armor_profile(pod, container);
 
     LinuxContainerSecurityContext {
-        capabilities: Some(capabilities(&of_container)),
+        capabilities: Some(capabilities::of_container(container)),
         privileged,
         namespace_options: Some(namespaces(pod)),
         run_as_user: number(of_container.run_as_user.or(context.run_as_user)),
@@ -131,15 +129,6 @@ pub fn security_context(pod: &Pod, container: &Container) -> LinuxContainerSecur
         apparmor,
         selinux_options: selinux_options(pod, Some(container)),
         ..LinuxContainerSecurityContext::default()
-    }
-}
-
-fn capabilities(of_container: &SecurityContext) -> Capability {
-    let requested = of_container.capabilities.clone().unwrap_or_default();
-    Capability {
-        add_capabilities: requested.add.unwrap_or_default(),
-        drop_capabilities: requested.drop.unwrap_or_default(),
-        add_ambient_capabilities: Vec::new(),
     }
 }
 

@@ -13,7 +13,8 @@ use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::pod::find_container;
 use crate::podspec::{
-    ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_run_as_non_root,
+    ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_dropped_capabilities,
+    verify_run_as_non_root,
 };
 use crate::volumes::MountParts;
 use crate::{files, log_links};
@@ -91,7 +92,7 @@ impl RuntimeManager {
         let isolation = isolation.map_err(|error| config_error(ConfigError::caused_by(error)))?;
         isolation.apply_to_sandbox(&mut sandbox);
         stop_signal::validate(container).map_err(config_error)?;
-        check_user(pod, container, &image).map_err(config_error)?;
+        check_security_context(pod, container, &image).map_err(config_error)?;
 
         let env = self.env.container_env(pod, container, start).await.map_err(config_error)?;
         let run_options = self.devices.run_options(pod, &container.name).await.map_err(config_error)?;
@@ -272,7 +273,8 @@ impl RuntimeManager {
     }
 }
 
-fn check_user(pod: &Pod, container: &Container, image: &Image) -> Result<(), ConfigError> {
+fn check_security_context(pod: &Pod, container: &Container, image: &Image) -> Result<(), ConfigError> {
+    verify_dropped_capabilities(container)?;
     let uid = image.uid.map(|uid| uid.value);
     verify_run_as_non_root(pod, container, uid, &image.username)
 }

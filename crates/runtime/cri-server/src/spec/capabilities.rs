@@ -46,7 +46,8 @@ fn is_all(name: &str) -> bool {
     name.eq_ignore_ascii_case("ALL")
 }
 
-/// runc skips unknown names, such as those written with `CAP_`, and published charts have them.
+/// runc skips unknown names, such as those written with `CAP_`, and published charts add them. The kubelet sends
+/// only known names to drop.
 fn parse(names: &[String]) -> impl Iterator<Item = Capability> {
     names.iter().filter(|name| !is_all(name)).filter_map(|name| {
         name.to_uppercase()

@@ -139,6 +139,10 @@ impl Gate for ClusterGate {
         self.authorizer.decide(user, info).await
     }
 
+    fn follows_rbac(&self) -> bool {
+        self.authorizer.follows_rbac()
+    }
+
     fn runs_plugin(&self, name: &str) -> bool {
         self.admission.settings.runs(name)
     }

@@ -12,6 +12,9 @@ use store::Store;
 /// The queries that may run or wait before each user is held to a share. `skiff why` sends eight at once.
 pub(crate) const QUEUE_CAPACITY: usize = 64;
 
+/// A DELETE of this path, followed by that of an object, erases the object's changes.
+pub(crate) const FORGET_PATH: &str = "/v1-skiff/history";
+
 /// A committed write. Objects are in stored form.
 #[derive(Clone, Debug)]
 pub struct ObjectChange {
@@ -63,6 +66,18 @@ pub struct CurrentNamespace {
     pub existed_at: u64,
 }
 
+/// Tells whether a user may see a change.
+pub type ChangeFilter = Box<dyn Fn(&ObjectChange) -> bool>;
+
+/// Finds out at which revisions a user had the permission that a query needs.
+pub trait PastAccess: Debug + Send + Sync {
+    /// Whether the changes of the object with this key in the store are evidence.
+    fn depends_on(&self, key: &[u8]) -> bool;
+
+    /// `changes` are those that it depends on and those in the query's scope, in any order.
+    fn evaluate(&self, changes: &mut dyn Iterator<Item = ObjectChange>) -> ChangeFilter;
+}
+
 /// An authorized request for the history of an object or a collection.
 #[derive(Clone, Debug)]
 pub struct HistoryQuery {
@@ -72,6 +87,8 @@ pub struct HistoryQuery {
     pub above_revision: u64,
     /// How far back the user may see.
     pub visibility: Visibility,
+    /// Limits the changes to those made while the user had access. `None` for a user who may read all.
+    pub past_access: Option<Arc<dyn PastAccess>>,
     /// Continues an earlier response with the changes below this revision.
     pub below_revision: u64,
     /// Whether the object's values are confidential.
@@ -91,4 +108,7 @@ pub trait History: Debug + Send + Sync {
 
     /// The JSON response to a query. No budget covers its memory, so queries must run one at a time.
     fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>>;
+
+    /// Durably erases the changes of the object with this key in the store, and returns their number.
+    fn forget(&self, key: String) -> BoxFuture<'_, Result<usize, ApiError>>;
 }

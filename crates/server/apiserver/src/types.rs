@@ -381,6 +381,11 @@ pub trait Gate: Send + Sync {
     /// Whether `user` may do this.
     async fn authorize(&self, user: &UserInfo, info: &RequestInfo) -> Result<Decision, ApiError>;
 
+    /// Whether roles and bindings are enough to tell that a request is allowed.
+    fn follows_rbac(&self) -> bool {
+        false
+    }
+
     /// Whether admission reads the pod template of this update, although the update leaves it unchanged.
     async fn reads_template(&self, _info: &RequestInfo) -> bool {
         false

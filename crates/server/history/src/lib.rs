@@ -1,8 +1,10 @@
 //! The log of changes that a server keeps for `skiff history`. The command itself is in the `why` crate.
 //!
 //! The `recorder` queues the API server's committed writes and appends them, as encrypted `record`s, to
-//! the `segments` in the data directory. Each record has the state before and after, so none depends on another.
+//! the `segments` in the data directory. Each record has the state before and after, so none depends on another,
+//! and `erase` can remove those of one object.
 
+mod erase;
 pub mod options;
 pub mod record;
 mod recorder;

@@ -17,6 +17,8 @@ pub const FILE_HEADER: &[u8] = b"skiff-history 1\n";
 const MARKER: &[u8; 4] = b"\xffHI\xfe";
 /// Marker and checksum.
 const PREFIX_BYTES: usize = 8;
+/// All that comes before the key.
+const HEADER_BYTES: usize = 32;
 
 /// A record whose checksum is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,6 +30,8 @@ pub struct SealedRecord<'a> {
     /// Its time, in seconds since 1970.
     pub time: i64,
     body: &'a [u8],
+    /// The whole record, as it is in the file.
+    encoded: &'a [u8],
 }
 
 /// The readable part of a file.
@@ -99,7 +103,7 @@ pub fn parse(file: &[u8]) -> FileContent<'_> {
     let mut rest = match file.strip_prefix(FILE_HEADER) {
         Some(rest) => rest,
         None if FILE_HEADER.starts_with(file) => return content,
-        None if file.starts_with(b"skiff-history ") => return FileContent { is_damaged: true, ..content },
+        None if has_other_format(file) => return FileContent { is_damaged: true, ..content },
         None => file,
     };
 
@@ -122,8 +126,42 @@ pub fn parse(file: &[u8]) -> FileContent<'_> {
     content
 }
 
+fn has_other_format(file: &[u8]) -> bool {
+    file.starts_with(b"skiff-history ") && !file.starts_with(FILE_HEADER) && !FILE_HEADER.starts_with(file)
+}
+
+/// What is left of a file without an object's records.
+pub(crate) struct Remainder {
+    pub file: Vec<u8>,
+    /// The number of those records.
+    pub removed: usize,
+}
+
+/// Damaged and torn records are left out too, since they may be the object's.
+pub(crate) fn without_object(file: &[u8], key: &str) -> io::Result<Remainder> {
+    if has_other_format(file) {
+        let why = "the file has an unknown format; use the version that wrote it, or delete it";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+    }
+
+    let content = parse(file);
+    let mut remainder = Remainder { file: FILE_HEADER.to_vec(), removed: 0 };
+    for record in &content.records {
+        if record.key == key.as_bytes() {
+            remainder.removed += 1;
+        } else {
+            remainder.file.put_slice(record.encoded);
+        }
+    }
+    if content.is_damaged {
+        // An invalid record, so that readers still learn that changes are missing.
+        remainder.file.put_bytes(0, HEADER_BYTES);
+    }
+    Ok(remainder)
+}
+
 fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
-    let (header, rest) = bytes.split_first_chunk::<32>().ok_or(Defect::CutOff)?;
+    let (header, rest) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(Defect::CutOff)?;
     let mut fields = header.strip_prefix(MARKER).ok_or(Defect::Invalid)?;
     let checksum = fields.get_u32_le();
     let key_length = fields.get_u32_le();
@@ -133,10 +171,11 @@ fn split_record(bytes: &[u8]) -> Result<(SealedRecord<'_>, &[u8]), Defect> {
 
     let (key, rest) = rest.split_at_checked(key_length as usize).ok_or(Defect::CutOff)?;
     let (body, rest) = rest.split_at_checked(body_length as usize).ok_or(Defect::CutOff)?;
-    if crc32fast::hash(&bytes[PREFIX_BYTES..bytes.len() - rest.len()]) != checksum {
+    let encoded = &bytes[..bytes.len() - rest.len()];
+    if crc32fast::hash(&encoded[PREFIX_BYTES..]) != checksum {
         return Err(Defect::Invalid);
     }
-    Ok((SealedRecord { key, revision, time, body }, rest))
+    Ok((SealedRecord { key, revision, time, body, encoded }, rest))
 }
 
 fn take_bytes(body: &mut Bytes, length: u32) -> Option<Bytes> {

@@ -10,7 +10,9 @@ use std::time::Duration;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, partial};
-use apiserver::history::{CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility};
+use apiserver::history::{
+    ChangeFilter, CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use offload::fs::File;
@@ -21,8 +23,8 @@ use store::{DataKey, Store};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
 
-use crate::record;
 use crate::segments::{self, Limits, SegmentWriter};
+use crate::{erase, record};
 
 /// Changes are collected for so long, or until they have so many bytes.
 const FLUSH_DELAY: Duration = Duration::from_millis(250);
@@ -188,6 +190,23 @@ impl History for Recorder {
             |error: io::Error| ApiError::service_unavailable(format!("failed to read the history: {error}"));
         Box::pin(async move { self.query(query).await.map_err(failed) })
     }
+
+    fn forget(&self, key: String) -> BoxFuture<'_, Result<usize, ApiError>> {
+        let erase = async move {
+            // A query must not read a file while that is overwritten.
+            let read_guard = self.reading.clone().lock_owned().await;
+            let state = self.state.clone();
+            let erase = move || {
+                let _read_guard = read_guard;
+                state.forget(&key)
+            };
+            small_code::spawn_blocking(erase).await?
+        };
+        let failed = |error: io::Error| {
+            ApiError::service_unavailable(format!("failed to erase all of the object's history: {error}"))
+        };
+        Box::pin(async move { erase.await.map_err(failed) })
+    }
 }
 
 impl State {
@@ -219,6 +238,36 @@ impl State {
         }
 
         if close { outcome.and(writer.close()) } else { outcome }
+    }
+
+    fn forget(&self, key: &str) -> io::Result<usize> {
+        // With the writer locked, each change is either in the queue or in a file.
+        let mut writer = self.writer.lock();
+        let mut queue = self.queue.lock();
+        let queued = queue.changes.extract_if(.., |change| change.key == key).count();
+        if queue.changes.is_empty() {
+            queue.bytes = 0;
+        }
+        drop(queue);
+
+        writer.release()?;
+        Ok(queued + erase::erase_object(&self.directory, key)?)
+    }
+
+    /// Which changes were made while the user had access.
+    fn access_filter(&self, key: &DataKey, query: &HistoryQuery) -> io::Result<ChangeFilter> {
+        let Some(access) = &query.past_access else { return Ok(Box::new(|_| true)) };
+
+        let mut file = Vec::new();
+        let mut evidence = segments::list(&self.directory)?.into_iter().flat_map(|segment| {
+            if !read_segment(&segment.path, &mut file) {
+                tracing::warn!(path = %segment.path.display(), "failed to read a file of the history");
+            }
+            let mut records = record::parse(&file).records;
+            records.retain(|record| access.depends_on(record.key) || is_in_scope(record.key, &query.scope));
+            records.iter().filter_map(|record| record.open(key)).collect::<Vec<_>>()
+        });
+        Ok(access.evaluate(&mut evidence))
     }
 
     /// The earliest revision at which a namespace is proven to have existed. Only records with its UID count, so a lost or
@@ -257,6 +306,8 @@ impl State {
             Visibility::Nothing => u64::MAX,
         };
         let above_revision = hidden_until.max(query.above_revision);
+        let had_access = self.access_filter(key, query)?;
+        let mut hides_changes = false;
 
         let mut out = br#"{"kind":"History","items":["#.to_vec();
         let mut file = Vec::new();
@@ -292,6 +343,10 @@ impl State {
                 if matches!(query.scope, HistoryScope::DeletionsBelow(_)) && change.after.is_some() {
                     continue;
                 }
+                if !had_access(&change) {
+                    hides_changes = true;
+                    continue;
+                }
 
                 if count > 0 {
                     out.push(b',');
@@ -304,6 +359,7 @@ impl State {
 
         let rest = json!({
             "continue": continue_token, "complete": is_complete, "confidential": query.is_confidential, "shared": self.is_shared,
+            "hidden": hides_changes,
         });
         // Without its opening brace, `rest` continues the response's object.
         out.extend_from_slice(format!("],{}", &rest.to_string()[1..]).as_bytes());
@@ -392,6 +448,7 @@ mod tests {
                 scope: HistoryScope::Object("/a".to_owned()),
                 above_revision: 0,
                 visibility,
+                past_access: None,
                 below_revision,
                 is_confidential: false,
             };
@@ -411,6 +468,12 @@ mod tests {
         file[inside] ^= 1;
         std::fs::write(&path, file).expect("written");
         assert_eq!(page(52, Visibility::Everything).await, json!([49, 51, null, false]));
+
+        recorder.record(change("/a", 153, now));
+        assert_eq!(recorder.forget("/a".to_owned()).await.expect("erased"), 151);
+        recorder.record(change("/a", 154, now));
+        assert_eq!(page(u64::MAX, Visibility::Everything).await, json!([1, 154, null, false]));
+        assert_eq!(recorder.forget("/ab".to_owned()).await.expect("erased"), 1);
     }
 
     /// The revisions of a Secret that the users of the namespace `new` see. The Secret changed at revisions 2, 5 and 7, all
@@ -448,6 +511,7 @@ mod tests {
             scope: HistoryScope::Object("/secret".to_owned()),
             above_revision: 0,
             visibility: Visibility::SinceCreationOf(namespace),
+            past_access: None,
             below_revision: u64::MAX,
             is_confidential: true,
         };

@@ -13,6 +13,8 @@ use small_code::StableSort;
 
 use crate::record::FILE_HEADER;
 
+/// The file that is about to replace another.
+pub const REPLACEMENT: &str = "replacement.tmp";
 const MAX_SEGMENT_BYTES: u64 = 4 << 20;
 /// A file covers at most this fraction of the age and size limits.
 const MIN_SEGMENTS: u8 = 16;
@@ -67,6 +69,14 @@ pub fn list(directory: &Path) -> io::Result<VecDeque<Segment>> {
     }
     segments.stable_sort_by_key(|segment| segment.number);
     Ok(segments.into())
+}
+
+/// Deletes what a crash left of a replacement, whose records would neither expire nor be erased.
+pub fn remove_replacement(directory: &Path) -> io::Result<()> {
+    match fs::remove_file(directory.join(REPLACEMENT)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed,
+    }
 }
 
 /// The only writer of a directory.
@@ -134,7 +144,10 @@ impl SegmentWriter {
     pub fn prune(&mut self, incoming: u64, now: i64) -> io::Result<u64> {
         let segments = match &mut self.segments {
             Some(segments) => segments,
-            unknown => unknown.insert(list(&self.directory)?),
+            unknown => {
+                remove_replacement(&self.directory)?;
+                unknown.insert(list(&self.directory)?)
+            }
         };
         let mut total: u64 = segments.iter().map(|segment| segment.bytes).sum();
         if total + incoming == 0 {
@@ -166,6 +179,12 @@ impl SegmentWriter {
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }
         Ok(capacity)
+    }
+
+    /// Closes the open file and drops what it knows of the others, so that they can be replaced.
+    pub fn release(&mut self) -> io::Result<()> {
+        self.segments = None;
+        self.close()
     }
 
     /// Syncs and closes the open file.

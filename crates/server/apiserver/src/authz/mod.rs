@@ -77,6 +77,14 @@ impl Authorizer {
         &self.rbac
     }
 
+    /// Whether every request that RBAC allows is allowed: it is in the chain, and no webhook before it can deny.
+    pub fn follows_rbac(&self) -> bool {
+        let links = self.chain.links();
+        let mut modes =
+            links.iter().map(|link| &link.mode).take_while(|mode| !matches!(mode, Mode::Webhook(_)));
+        modes.any(|mode| matches!(mode, Mode::Rbac))
+    }
+
     pub async fn explain(&self, user: &UserInfo, info: &RequestInfo) -> Result<Verdict, ApiError> {
         if user.in_group(MASTERS) {
             return Ok(Verdict::Allow(String::new()));

@@ -60,7 +60,7 @@ struct Grant {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum SubjectKind {
+pub(crate) enum SubjectKind {
     User,
     Group,
 }
@@ -232,13 +232,13 @@ fn role_key(kind: &str, name: &str, namespace: &str) -> Result<RoleKey, RoleRefE
 }
 
 /// The kind and name under which a subject authenticates, and how it is described.
-struct BoundSubject {
-    kind: SubjectKind,
-    name: String,
+pub(crate) struct BoundSubject {
+    pub kind: SubjectKind,
+    pub name: String,
     description: String,
 }
 
-fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
+pub(crate) fn read_subject(subject: &Value, namespace: &str) -> Option<BoundSubject> {
     let name = subject.str_field("name");
     match subject.str_field("kind") {
         "User" => Some(BoundSubject {

@@ -1,7 +1,10 @@
 //! Which writes go into the history, and who may read it.
 //!
 //! `GET …/NAME?history=true` is authorized as a `get` of the object, whether or not that still exists. On a collection,
-//! the parameter selects the deletions of its objects, and is authorized as a `list`.
+//! the parameter selects the deletions of its objects, and is authorized as a `list`. It shows the changes that were made
+//! while the user had that permission, or all to a user who has the verb `history` too.
+
+use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
@@ -11,11 +14,15 @@ use serde_json::Value;
 
 use super::context::Registry;
 use super::equality::is_equal_except;
+use super::past_access::RbacEvidence;
 use super::reply::Reply;
 use crate::authn::UNAUTHENTICATED;
 use crate::authz::node::NODES_GROUP;
+use crate::authz::rbac;
 use crate::call::ResourceCall;
-use crate::history::{CurrentNamespace, HistoryQuery, HistoryScope, ObjectChange, Visibility};
+use crate::history::{
+    CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, PastAccess, Visibility,
+};
 use crate::storage::store_error;
 use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
 use crate::watch::CachedObject;
@@ -31,6 +38,10 @@ const DERIVED: [(&str, &str); 4] = [
     ("storage.k8s.io", "csistoragecapacities"),
 ];
 const MAX_MANAGER_CHARS: usize = 128;
+/// The permission to read changes from before one's access. It has an API group of its own, because many a team's role
+/// has the verb `*` on its resources.
+const HISTORY_VERB: &str = "history";
+const HISTORY_GROUP: &str = "history.skiff.dev";
 
 fn is_one_of(resources: &[(&str, &str)], call: &ResourceCall) -> bool {
     resources.contains(&(&*call.stored.group, &*call.stored.plural))
@@ -49,6 +60,11 @@ fn is_churn(call: &ResourceCall) -> bool {
 pub fn is_notable(call: &ResourceCall, new: &Value, old: &Value) -> bool {
     // The records of a Namespace prove how old it is. A missing one could hide earlier changes from the namespace's users.
     if is_one_of(&[("", "namespaces")], call) && !meta::is_deleting(old) {
+        return true;
+    }
+
+    // Likewise, those of roles and bindings prove since when a user has access.
+    if &*call.stored.group == rbac::GROUP {
         return true;
     }
 
@@ -104,8 +120,7 @@ pub fn record(
 /// Serves the history of an object, or the deletions in a collection.
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     let (group, plural) = call.group_and_plural();
-    let history =
-        registry.history.as_ref().ok_or_else(|| ApiError::bad_request("this server keeps no history"))?;
+    let history = require_history(registry)?;
     if is_one_of(&NEVER_RECORDED, call) {
         return Err(ApiError::bad_request(format!("no history is kept of {plural}")));
     }
@@ -122,15 +137,58 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         Some(text) => text.parse().map_err(|_| ApiError::bad_request("sinceRevision must be a revision"))?,
         None => 0,
     };
+    let scope = scope(call)?;
+
+    let whole_history = whole_history_permission(&call.info);
+    let (visibility, past_access) =
+        if registry.gate.authorize(&call.user, &whole_history).await? == Decision::Allow {
+            (visibility(registry, &call.user, &whole_history).await?, None)
+        } else {
+            (visibility(registry, &call.user, &call.info).await?, Some(past_access(registry, call)?))
+        };
     let query = HistoryQuery {
-        scope: scope(call)?,
+        scope,
         above_revision,
-        visibility: visibility(registry, call).await?,
+        visibility,
+        past_access,
         below_revision,
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
     registry.history_turns.run(&call.user, history.read(query)).await.map(Reply::json)
+}
+
+/// Erases the changes of the object with this key in the store, and returns their number.
+pub async fn forget(registry: &Registry, user: &UserInfo, key: String) -> Result<usize, ApiError> {
+    let erased = require_history(registry)?.forget(key.clone()).await?;
+    tracing::info!(user = ?user.name, ?key, erased, "erased the history of an object");
+    Ok(erased)
+}
+
+fn require_history(registry: &Registry) -> Result<&Arc<dyn History>, ApiError> {
+    registry.history.as_ref().ok_or_else(|| ApiError::bad_request("this server keeps no history"))
+}
+
+/// Its resource is named as kubectl does it: `secrets`, `deployments.apps`.
+fn whole_history_permission(read: &RequestInfo) -> RequestInfo {
+    let resource = match read.api_group.as_str() {
+        "" => read.resource.clone(),
+        group => format!("{}.{group}", read.resource),
+    };
+    RequestInfo {
+        verb: HISTORY_VERB.to_owned(),
+        api_group: HISTORY_GROUP.to_owned(),
+        resource,
+        ..read.clone()
+    }
+}
+
+fn past_access(registry: &Registry, call: &ResourceCall) -> Result<Arc<dyn PastAccess>, ApiError> {
+    // No other authorizer can tell what it would have decided earlier.
+    if !registry.gate.follows_rbac() {
+        return Ok(Arc::new(RbacEvidence::none(&call.user, &call.info)));
+    }
+    Ok(Arc::new(RbacEvidence::from_cache(&registry.cache, &call.user, &call.info)?))
 }
 
 fn scope(call: &ResourceCall) -> Result<HistoryScope, ApiError> {
@@ -157,12 +215,16 @@ fn is_limited_to_the_present(user: &UserInfo) -> bool {
         || GROUPS.iter().any(|group| user.in_group(group))
 }
 
-/// How far back the permission goes that allowed this request.
-async fn visibility(registry: &Registry, call: &ResourceCall) -> Result<Visibility, ApiError> {
-    // Not `call.namespace`: a Namespace is cluster-scoped, but a RoleBinding inside it can grant access to it.
-    let name = &call.info.namespace;
-    let everywhere = RequestInfo { namespace: String::new(), ..call.info.clone() };
-    if name.is_empty() || registry.gate.authorize(&call.user, &everywhere).await? == Decision::Allow {
+/// How far back a permission that the user has can go at most.
+async fn visibility(
+    registry: &Registry,
+    user: &UserInfo,
+    permission: &RequestInfo,
+) -> Result<Visibility, ApiError> {
+    // A Namespace is cluster-scoped, but a RoleBinding inside it can grant access to it.
+    let name = &permission.namespace;
+    let everywhere = RequestInfo { namespace: String::new(), ..permission.clone() };
+    if name.is_empty() || registry.gate.authorize(user, &everywhere).await? == Decision::Allow {
         return Ok(Visibility::Everything);
     }
 

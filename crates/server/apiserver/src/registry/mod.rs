@@ -19,6 +19,7 @@ mod intake;
 pub mod last_known;
 mod list;
 mod owner_references;
+mod past_access;
 mod patch;
 mod quota;
 mod replace;
@@ -35,6 +36,7 @@ mod validate;
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 
+pub use self::changes::forget;
 pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;

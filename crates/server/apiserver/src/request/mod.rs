@@ -36,10 +36,11 @@ use crate::authn::front_proxy::RequestHeader;
 use crate::authz;
 use crate::body::with_guard;
 use crate::call::query::Query;
-use crate::call::{ResourceCall, negotiate};
+use crate::call::{Call, ResourceCall, negotiate};
 use crate::cluster_upgrade::{self, UPGRADE_PATH, UpgradeHandler};
 use crate::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
+use crate::history::FORGET_PATH;
 use crate::join::{self, JOIN_PATH, JoinHandler};
 use crate::lifecycle::Lifecycle;
 use crate::memory::{ConnectionAccount, Tenant};
@@ -218,13 +219,7 @@ impl RequestHandler {
         match route::find(&self.registry, self.request_timeout, &mut parts, parsed, query, user, sender)
             .await?
         {
-            Route::Document(call) if call.info.path.starts_with(DUMP_PATH) => {
-                self.flow.dump(&call, self.registry.clock.now())
-            }
-            Route::Document(call) => {
-                let mut serving = Box::pin(non_resource::serve(&self.non_resource, &call));
-                self.flow.pace(&state.flow).run(serving.as_mut()).await
-            }
+            Route::Document(call) => self.serve_document(&call, state).await,
             Route::Proxy { call, tail } => {
                 // Upstream reads the target from the store, so a server that is cut off lets nobody into a pod.
                 Box::pin(registry::last_known::catch_up(&self.registry, &call)).await?;
@@ -236,6 +231,38 @@ impl RequestHandler {
             }
             Route::Write(call) => self.serve_write(call, body, permit, state).await,
         }
+    }
+
+    async fn serve_document(
+        &self,
+        call: &Call,
+        state: &mut RequestState,
+    ) -> Result<Response<Body>, ApiError> {
+        if call.info.path.starts_with(DUMP_PATH) {
+            return self.flow.dump(call, self.registry.clock.now());
+        }
+        if call.info.path.starts_with(FORGET_PATH) {
+            return Box::pin(self.forget(call)).await;
+        }
+
+        let mut serving = Box::pin(non_resource::serve(&self.non_resource, call));
+        self.flow.pace(&state.flow).run(serving.as_mut()).await
+    }
+
+    /// Erases an object's history. As a non-resource request, it is allowed only by a cluster-wide permission.
+    async fn forget(&self, call: &Call) -> Result<Response<Body>, ApiError> {
+        if call.method != http::Method::DELETE {
+            return Err(ApiError::method_not_allowed());
+        }
+        if call.query.get("dryRun").is_some() {
+            return Err(ApiError::bad_request("erasing a history does not support dryRun"));
+        }
+
+        let object_path = call.target.path().strip_prefix(FORGET_PATH).ok_or_else(ApiError::no_such_path)?;
+        let object = path::parse(&call.method, object_path, &call.query)?;
+        let key = route::find_store_key(&self.registry.cache.catalog(), &object)?;
+        let erased = registry::forget(&self.registry, &call.user, key).await?;
+        encode::value_response(&serde_json::json!({"erased": erased}), negotiate::Accept::PLAIN)
     }
 
     /// The scope of a request, and the aggregated API server that serves it, if any.

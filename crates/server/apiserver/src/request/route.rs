@@ -22,6 +22,7 @@ use crate::crd::{Conversion, Crd};
 use crate::proxy::streams;
 use crate::registry::Registry;
 use crate::storage::store_error;
+use crate::storage_keys;
 use crate::types::{RequestInfo, Sender, UserInfo};
 
 /// The limit on the names of most kinds.
@@ -110,6 +111,24 @@ pub async fn find(
 
     let call = ResourceCall { call, resource, stored, custom, deprecation, accept, namespace };
     Ok(if is_read { Route::Read(call) } else { Route::Write(call) })
+}
+
+/// The key in the store of the object that a path names, which need not exist.
+pub fn find_store_key(catalog: &Catalog, parsed: &ParsedPath) -> Result<String, ApiError> {
+    let info = &parsed.info;
+    if !info.is_resource || !parsed.names_object() || !info.subresource.is_empty() {
+        return Err(ApiError::no_such_path());
+    }
+
+    let resource = catalog
+        .find(&info.api_group, &info.api_version, &info.resource)
+        .ok_or_else(ApiError::no_such_path)?;
+    let namespace = object_namespace(resource, info, true)?;
+    if !has_required_namespace(resource, &namespace, info) {
+        return Err(ApiError::no_such_path());
+    }
+    let (stored, _) = storage_resource(catalog, resource)?;
+    Ok(storage_keys::prefix(&stored) + &storage_keys::key(&namespace, &info.name))
 }
 
 /// The resource that stores the objects, and its CRD.

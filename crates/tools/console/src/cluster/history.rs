@@ -38,6 +38,8 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// Whether other servers or a damaged file may hold further changes.
     pub may_have_gaps: bool,
+    /// Whether changes from before the user's access were left out.
+    pub hides_changes: bool,
 }
 
 /// The latest changes of the object at `path`, or the deletions in the collection there. `None` if the server has no history.
@@ -68,7 +70,11 @@ pub fn read(
             .iter()
             .filter_map(|entry| summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes))
             .collect();
-        Ok(Some(Changes { changes, may_have_gaps: page.is_shared || !page.is_complete }))
+        Ok(Some(Changes {
+            changes,
+            may_have_gaps: page.is_shared || !page.is_complete,
+            hides_changes: page.hides_changes,
+        }))
     })
 }
 

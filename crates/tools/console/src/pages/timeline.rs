@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use maud::{Markup, html};
 use small_code::StableSort;
-use why::history::is_component;
+use why::history::{HIDDEN_CHANGES, is_component};
 
 use super::Page;
 use crate::actions::{self, Action};
@@ -192,6 +192,9 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     html! {
         @if recorded.iter().any(|history| history.may_have_gaps) {
             p.notice.neutral { "Changes may be missing: each server shows only the writes that it served and could record." }
+        }
+        @if recorded.iter().any(|history| history.hides_changes) {
+            p.notice.neutral { (HIDDEN_CHANGES) }
         }
         @if shown.is_empty() && !view.is_loading() {
             (widgets::empty("No recorded changes", "Changes by controllers and nodes are hidden unless you include them."))

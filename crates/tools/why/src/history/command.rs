@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::target::{Target, Version};
 use super::timeline::{self, Row};
-use super::{contents, revert, text};
+use super::{contents, forget, revert, text};
 use crate::diff;
 use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::metering::{MAX_COMMAND_BYTES, metered};
@@ -49,6 +49,9 @@ pub struct HistoryCommand {
     /// Send the revert through admission and show its changes, but store nothing
     #[arg(long, requires = "revert")]
     dry_run: bool,
+    /// Erase all recorded changes of the object from this server's disk; for administrators
+    #[arg(long, conflicts_with_all = ["revision", "revert", "limit", "output", "contents", "show_secrets", "dry_run", "force", "change"])]
+    forget: bool,
     /// Show the values of Secrets and other encrypted resources
     #[arg(long)]
     show_secrets: bool,
@@ -85,6 +88,10 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
     let client = metered(&client, if flags.contents { MAX_COMMAND_BYTES } else { MAX_HISTORY_BYTES });
     let target = Target { client, resource, namespace, name, cluster_flags };
 
+    if flags.forget {
+        return forget::run(&target).await;
+    }
+
     let options = revert::Options {
         is_dry_run: flags.dry_run,
         is_forced: flags.force,
@@ -114,9 +121,10 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
     let limit = if flags.limit == 0 { usize::MAX } else { flags.limit };
     let current = target.current(&target.path()).await?;
     let changes = target.changes(&|entries| entries.len() >= limit).await?;
+    let state = if changes.hides_changes { "visible to you" } else { "recorded" };
     ensure!(
         current.is_some() || !changes.entries.is_empty(),
-        "{} not found, and no change of it is recorded",
+        "{} not found, and no change of it is {state}",
         target.label()
     );
 
@@ -134,7 +142,7 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
         return Ok(terminal::json(&json!({"items": items})) + "\n");
     }
     let Some(first) = entries.first() else {
-        return Ok(format!("No change of {} is recorded.\n", target.label()));
+        return Ok(format!("No change of {} is {state}.\n", target.label()));
     };
 
     let mut output = format!("{:9} {:20}  CHANGE OF {}\n", "REVISION", "TIME", target.label());

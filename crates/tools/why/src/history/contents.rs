@@ -61,6 +61,7 @@ struct Contents {
     /// The number of resources whose history could not be read.
     unreadable: usize,
     is_damaged: bool,
+    hides_changes: bool,
 }
 
 /// Prints what the namespace held.
@@ -303,6 +304,7 @@ impl Contents {
                 break;
             };
             self.is_damaged |= !page.is_complete;
+            self.hides_changes |= page.hides_changes;
             next = page.next;
 
             for entry in page.entries.into_iter().filter(|entry| Some(entry.time.as_str()) >= marked_at) {
@@ -332,6 +334,7 @@ impl Contents {
         if self.controlled > 0 {
             print(&format!("Objects that are left to their controllers: {}.\n", self.controlled))?;
         }
+        ensure!(!self.hides_changes, "some objects are missing. {}", target::HIDDEN_CHANGES);
         ensure!(self.unreadable == 0, "the objects of {} resources are missing", self.unreadable);
         Ok(())
     }

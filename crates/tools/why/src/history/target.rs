@@ -14,6 +14,9 @@ use crate::reader::ResourcePath;
 use crate::requests::Error;
 
 const FIELD_MANAGER: &str = "skiff-history";
+/// What a user is told who may not see all changes.
+pub const HIDDEN_CHANGES: &str = "Earlier changes are hidden, because you are not known to have had access when they were made. \
+    An administrator can show them, or grant you the verb \"history\" in the API group \"history.skiff.dev\".";
 
 /// An object, which need not exist.
 pub struct Target {
@@ -37,6 +40,7 @@ pub struct Changes {
     pub has_more: bool,
     pub is_confidential: bool,
     pub is_shared: bool,
+    pub hides_changes: bool,
 }
 
 /// An object at one revision.
@@ -58,6 +62,8 @@ pub struct Page {
     pub is_confidential: bool,
     /// Whether other servers write too, whose changes are missing.
     pub is_shared: bool,
+    /// Whether changes from before the user's access were left out.
+    pub hides_changes: bool,
 }
 
 /// Reads the changes of an object or the deletions in a collection between two revisions, which are both excluded.
@@ -79,6 +85,7 @@ pub async fn read_page(client: &Client, path: &str, above: u64, below: u64) -> R
         is_complete: page["complete"] == true,
         is_confidential: page["confidential"] != false,
         is_shared: page["shared"] == true,
+        hides_changes: page["hidden"] == true,
     }))
 }
 
@@ -156,6 +163,7 @@ impl Target {
             changes.entries.extend(page.entries);
             changes.is_confidential = page.is_confidential;
             changes.is_shared = page.is_shared;
+            changes.hides_changes |= page.hides_changes;
             changes.has_more = page.next.is_some();
             is_complete &= page.is_complete;
 
@@ -167,6 +175,9 @@ impl Target {
 
         if !is_complete {
             warn_of_damage();
+        }
+        if changes.hides_changes {
+            eprintln!("Note: {HIDDEN_CHANGES}");
         }
         changes.entries.stable_sort_by_key(|entry| entry.revision);
         Ok(changes)

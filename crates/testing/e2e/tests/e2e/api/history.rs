@@ -60,6 +60,8 @@ fn changes_are_recorded_guarded_and_reverted() {
     start(&cluster);
     fields_and_users_are_shown(&cluster);
     secrets_are_hidden_and_come_back(&cluster);
+    newcomers_see_no_earlier_change(&cluster);
+    an_administrator_erases_an_object(&cluster);
     permissions_end_with_the_namespace(&cluster);
     machines_and_anonymous_clients_read_none(&cluster);
 }
@@ -104,6 +106,59 @@ fn secrets_are_hidden_and_come_back(cluster: &Cluster) {
     assert_eq!(cluster.get("-n shop secret db")["data"]["password"], "aHVudGVyMw==");
 }
 
+/// Access from a binding, a subject, a group, a rule and aggregation, each of which comes after the Secret's changes.
+fn newcomers_see_no_earlier_change(cluster: &Cluster) {
+    let role = |name: &str, labels: &str, rest: &str| {
+        cluster.apply(&format!(
+            "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {{name: {name}, labels: {{{labels}}}}}, {rest}}}"
+        ));
+    };
+    let secrets = "rules: [{apiGroups: [\"\"], resources: [secrets], verbs: [\"*\"]}]";
+    role("edited", "", "rules: []");
+    role("aggregated", "", "aggregationRule: {clusterRoleSelectors: [{matchLabels: {into: aggregated}}]}");
+    cluster.kubectl("-n shop create rolebinding edited --clusterrole edited --user by-rule");
+    cluster.kubectl("create clusterrolebinding aggregated --clusterrole aggregated --user by-aggregation");
+    cluster.kubectl("-n shop create rolebinding team --clusterrole edit --group team");
+    cluster.kubectl("-n shop create secret generic old --from-literal=password=hunter2");
+    cluster.kubectl("-n shop delete secret old");
+
+    role("edited", "", secrets);
+    role("part", "into: aggregated", secrets);
+    cluster.kubectl("-n shop create rolebinding new --clusterrole edit --user by-binding");
+    cluster.kubectl("-n shop set subject rolebinding ann --user by-subject");
+    let read = |user: &str, name: &str| {
+        cluster.try_kubectl(&format!(
+            "--as {user} get --raw '/api/v1/namespaces/shop/secrets{name}?history=true'"
+        ))
+    };
+    until(60, "the role is aggregated", || read("by-aggregation", "").is_ok());
+    for name in ["/old", ""] {
+        for user in ["by-binding", "by-subject", "by-rule", "by-aggregation", "by-group --as-group team"] {
+            let shown = read(user, name).expect(user);
+            assert!(shown.contains(r#""items":[]"#) && shown.contains(r#""hidden":true"#), "{user}: {shown}");
+        }
+        let shown = read("ann", name).expect("allowed");
+        assert!(shown.contains(r#""name":"old""#) && shown.contains(r#""hidden":false"#), "{shown}");
+    }
+
+    role("past", "", "rules: [{apiGroups: [history.skiff.dev], resources: [secrets], verbs: [history]}]");
+    cluster.kubectl("-n shop create rolebinding past --clusterrole past --group team");
+    assert!(read("by-group --as-group team", "/old").expect("allowed").contains("aHVudGVy"));
+}
+
+fn an_administrator_erases_an_object(cluster: &Cluster) {
+    let refusal =
+        cluster.try_kubectl("--as ann delete --raw /v1-skiff/history/api/v1/namespaces/shop/secrets/old");
+    assert!(refusal.expect_err("no administrator").contains("cannot delete path"));
+    let search = format!("grep -r secrets/shop/old {}", cluster.data().join("server/history").display());
+    cluster.inside(&search);
+
+    let output = must(cluster, "secret/old --forget");
+    assert!(output.contains("this server's history: 2.") && output.contains("snapshots"), "{output}");
+    cluster.inside(&format!("! {search}"));
+    assert!(history(cluster, "secret/old").expect_err("erased").contains("no change of it is recorded"));
+}
+
 fn permissions_end_with_the_namespace(cluster: &Cluster) {
     let read = |user: &str| {
         cluster
@@ -131,8 +186,9 @@ fn permissions_end_with_the_namespace(cluster: &Cluster) {
     assert!(!deletions("ann", "").expect("allowed").contains("aHVudGVy"), "that was another namespace");
     assert!(must(cluster, "secret/db").contains("deleted by"), "an administrator sees all");
 
+    cluster.kubectl("label namespace shop customer=later-team");
     let namespace = cluster.kubectl("--as ann get --raw '/api/v1/namespaces/shop?history=true'");
-    assert!(namespace.contains(r#""before":null"#) && !namespace.contains("earlier-team"), "{namespace}");
+    assert!(namespace.contains("later-team") && !namespace.contains("earlier-team"), "{namespace}");
 }
 
 fn machines_and_anonymous_clients_read_none(cluster: &Cluster) {

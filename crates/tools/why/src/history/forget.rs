@@ -1,0 +1,43 @@
+//! `skiff history --forget`: has the server erase an object's changes, and says which copies remain.
+
+use anyhow::{Context as _, Result, bail};
+use serde_json::Value;
+
+use super::target::{Target, status_code};
+use crate::command::print;
+use crate::requests::Error;
+
+/// The object's path follows. A DELETE of that path itself, with a parameter, would delete the object on other servers.
+const FORGET_PATH: &str = "/v1-skiff/history";
+
+const REMAINING_COPIES: &str = "\
+This does not reach:
+  - the object's current value, if it exists, which its next change records again
+  - copies in other objects, such as ReplicaSets, pods and Helm's records of releases
+  - the histories of other servers; run this command on each
+  - the store's own earlier revisions, until it is compacted
+  - snapshots, backups, audit logs, and a history that a restore has set aside
+Replace a password or key that has leaked.
+";
+
+pub async fn run(target: &Target) -> Result<()> {
+    let label = target.label();
+    let request = http::Request::delete(format!("{FORGET_PATH}{}", target.path())).body(Vec::new())?;
+    let response = match target.client.request_text(request).await.map_err(Error::from) {
+        Err(error) if matches!(status_code(&error), Some(404 | 405)) => {
+            bail!(
+                "the server cannot forget {label}: that needs `skiff server` 0.6 or later, and an object that it stores"
+            )
+        }
+        response => response.with_context(|| format!("failed to forget {label}"))?,
+    };
+
+    let response: Value = serde_json::from_str(&response).context("the server sent an invalid response")?;
+    let erased = response["erased"].as_u64().context("the server did not confirm the erasure")?;
+    if erased == 0 {
+        print(&format!("This server's history has no change of {label}.\n"))?;
+    } else {
+        print(&format!("Changes of {label} erased from this server's history: {erased}.\n"))?;
+    }
+    print(REMAINING_COPIES)
+}

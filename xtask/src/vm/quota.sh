@@ -83,7 +83,7 @@ YAML
   unmount_quota_disk
   mount_quota_disk rw
   kill -CONT "$agent"
-  until_true 240 'the reason' has_event Failed "cannot enforce the size of $quota_disk/volumes/pvc-.* with the option prjquota"
+  until_true 240 'the reason' has_event Failed "cannot enforce the size of $quota_disk/volumes/skiff-volumes/pvc-.* with the option prjquota"
   if pgrep -f '^sleep 100001'; then return 1; fi
   unmount_quota_disk
   mount_quota_disk prjquota

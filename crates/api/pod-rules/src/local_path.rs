@@ -18,6 +18,8 @@ use crate::volumes::{PROVISIONED_BY, annotation, ephemeral_name};
 pub const PROVISIONER: &str = "rancher.io/local-path";
 /// The Node annotation with the base directory.
 pub const DIRECTORY: &str = "local-path.skiff.dev/folder";
+/// The base directory within a directory that the user has chosen. Only root can enter it, whoever else uses the one above.
+pub const PRIVATE_DIRECTORY: &str = "skiff-volumes";
 /// The PV annotation with the UID of the PVC for which it was provisioned. While that PVC shows no use, there was none; see
 /// [`crate::volume_data`].
 pub const TRACKED_BY: &str = "local-path.skiff.dev/tracked-by";
@@ -122,6 +124,15 @@ pub fn is_ephemeral(claim: &ObjectMeta) -> bool {
 /// A node's base directory.
 pub fn directory(node: &Node) -> Option<&str> {
     node.metadata.annotations.as_ref()?.get(DIRECTORY).map(String::as_str)
+}
+
+/// The base directory for new volumes in `chosen`, on a node whose own base directory is `own`.
+pub fn private_base(chosen: &str, own: &str) -> String {
+    if chosen == own || chosen.rsplit('/').next() == Some(PRIVATE_DIRECTORY) {
+        chosen.to_owned()
+    } else {
+        format!("{chosen}/{PRIVATE_DIRECTORY}")
+    }
 }
 
 /// Whether a class asks for enforced sizes; `None` if its parameter is invalid.

@@ -6,6 +6,7 @@ use host::known_mounts::KnownMounts;
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::Pod;
 use offload::PathExt;
+use pod_rules::local_path::PRIVATE_DIRECTORY;
 use small_code::StableSort;
 
 use crate::log_links;
@@ -45,7 +46,12 @@ impl Paths {
 
     /// The directories of local-path volumes, which outlive pods.
     pub fn storage_dir(&self) -> PathBuf {
-        self.storage_dir.clone().unwrap_or_else(|| self.default_storage_dir())
+        let default = self.default_storage_dir();
+        match &self.storage_dir {
+            Some(chosen) if chosen.ends_with(PRIVATE_DIRECTORY) => chosen.clone(),
+            Some(chosen) if *chosen != default => chosen.join(PRIVATE_DIRECTORY),
+            _ => default,
+        }
     }
 
     fn default_storage_dir(&self) -> PathBuf {
@@ -85,6 +91,8 @@ impl Paths {
         let mut all: Vec<PathBuf> =
             links.filter_map(|link| offload::fs::read_link(link.path()).ok()).collect();
         all.extend([self.storage_dir(), self.default_storage_dir()]);
+        // Stored data: 0.5 put volumes directly into the configured directory.
+        all.extend(self.storage_dir.clone());
         all.stable_sort();
         all.dedup();
         all

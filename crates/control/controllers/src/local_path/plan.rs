@@ -102,8 +102,8 @@ pub(super) fn claim_step(
     };
     let Some(node) = node else { return ClaimStep::ClearSelectedNode(selected.to_owned()) };
     // A new node publishes its base directory a little later, which requeues the PVC.
-    let Some(directory) = local_path::directory(node) else { return ClaimStep::Nothing };
-    let directory = node_path(class).unwrap_or(directory);
+    let Some(own_directory) = local_path::directory(node) else { return ClaimStep::Nothing };
+    let directory = node_path(class).unwrap_or(own_directory);
 
     if local_path::wants_enforced_size(class) == Some(true) {
         match size_checks::verdict(node, directory) {
@@ -118,7 +118,8 @@ pub(super) fn claim_step(
         Ok(path) => path,
         Err(error) => return ClaimStep::RefusePattern(error),
     };
-    let path = format!("{directory}/{}", pattern_path.clone().unwrap_or_else(|| usual_name(claim)));
+    let base = local_path::private_base(directory, own_directory);
+    let path = format!("{base}/{}", pattern_path.clone().unwrap_or_else(|| usual_name(claim)));
 
     let mut volume = new_volume(claim, class, node, &path, volume_type);
     local_path::inherit_class_settings(class, &mut volume);
@@ -189,7 +190,8 @@ pub fn plan_volume(
     let own_directory =
         local_path::directory(node).ok_or("the node has no directory for local-path volumes")?;
 
-    let path = format!("{}/{}", node_path(class).unwrap_or(own_directory), usual_name(claim));
+    let base = local_path::private_base(node_path(class).unwrap_or(own_directory), own_directory);
+    let path = format!("{base}/{}", usual_name(claim));
     let mut volume = new_volume(claim, class, node, &path, volume_type);
     local_path::inherit_class_settings(class, &mut volume);
     Ok(volume)

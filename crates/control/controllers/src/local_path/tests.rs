@@ -80,7 +80,9 @@ fn node_path_chooses_the_base_directory_and_other_parameters_are_reported() {
     let ready = node(json!({"local-path.skiff.dev/folder": "/d/storage"}));
     let mut class = super::default_class();
     for (node_path, expected) in [
-        ("/mnt/big/", Some("/mnt/big/pvc-7_default_data")),
+        ("/mnt/big/", Some("/mnt/big/skiff-volumes/pvc-7_default_data")),
+        ("/mnt/skiff-volumes", Some("/mnt/skiff-volumes/pvc-7_default_data")),
+        ("/d/storage", Some("/d/storage/pvc-7_default_data")),
         ("", Some("/d/storage/pvc-7_default_data")),
         ("/", None),
         ("/.", None),

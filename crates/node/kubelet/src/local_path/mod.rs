@@ -7,6 +7,7 @@ mod deleted;
 mod directories;
 mod patterns;
 mod pause;
+mod privacy;
 pub(crate) mod quota;
 mod removal;
 mod usage;
@@ -48,6 +49,8 @@ const CAPABILITY_ANNOTATIONS: [&str; 3] = [
 
 /// Keeps the Node's annotations up to date until shutdown. `own_node` watches this Node.
 pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String, paths: Paths) {
+    close_known_bases(&paths);
+
     let (node_changed, mut changed) = watch::channel(());
     own_node.on_change(move |_: Change<'_, Node>| node_changed.send_replace(()));
 
@@ -63,6 +66,19 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
         } else if changed.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Also protects the volumes that no pod uses.
+fn close_known_bases(paths: &Paths) {
+    match privacy::known_bases(paths) {
+        Ok(bases) => {
+            for base in bases {
+                // Nothing waits for it, since it may be on a share that hangs.
+                drop(small_code::spawn_blocking(move || privacy::close_base(&base)));
+            }
+        }
+        Err(error) => tracing::warn!(%error, "failed to read which directories have volumes"),
     }
 }
 
@@ -118,17 +134,16 @@ pub(crate) fn is_new(volume: &PersistentVolume, claim: &PersistentVolumeClaim, p
 
 /// A hint for a missing directory that has moved with the storage directory. A PersistentVolume's path cannot change.
 pub(crate) fn describe_move(paths: &Paths, path: &Path) -> Option<String> {
-    let current = paths.storage_dir();
-    if !current.join(path.file_name()?).is_directory() {
-        return None;
-    }
+    let name = path.file_name()?;
+    let mut candidates = [paths.storage_dir()].into_iter().chain(paths.storage_dir.clone());
+    let current = candidates.find(|directory| directory.join(name).is_directory())?;
     Some(format!(
         "; {current:?} has a directory of that name, so if that was moved, make {:?} a symlink to it",
         path.parent()?
     ))
 }
 
-fn is_in_storage_dir(paths: &Paths, path: &Path) -> bool {
+pub(crate) fn is_in_storage_dir(paths: &Paths, path: &Path) -> bool {
     paths.all_storage_dirs().iter().any(|storage| Some(storage.as_path()) == path.parent())
 }
 
@@ -174,21 +189,32 @@ pub(crate) fn put_in_place(
     let rename = || rename_durably(directory, path);
     match PatternPath::of(volume, path) {
         Some(pattern) => pattern.occupy(paths, &rename),
-        None => record_directory(paths, path).and_then(|()| rename()),
+        None => {
+            record_directory(paths, path)?;
+            path.parent().map_or(Ok(()), privacy::create_base)?;
+            rename()
+        }
     }
 }
 
 /// Creates the directory `path` of a PersistentVolume, if it is a local-path volume and has none yet.
 pub(crate) fn create_directory(paths: &Paths, volume: &PersistentVolume, path: &Path) -> io::Result<()> {
-    if path.is_present() || !can_create_directory(paths, volume, path) {
-        // Another volume may have got the path since it was last checked.
+    if !can_create_directory(paths, volume, path) {
         return check_directory(volume, path);
     }
 
-    match PatternPath::of(volume, path) {
-        Some(pattern) => pattern.occupy(paths, &|| host::files::create_dir(path, 0o777)),
-        None => create_recorded_directory(paths, path),
+    let pattern = PatternPath::of(volume, path);
+    match &pattern {
+        // Another volume may have got the path since it was last checked.
+        _ if path.is_present() => check_directory(volume, path)?,
+        Some(pattern) => pattern.occupy(paths, &|| host::files::create_dir(path, 0o777))?,
+        None => create_recorded_directory(paths, path)?,
     }
+
+    if let Some(base) = pattern.map(|pattern| pattern.base).or(path.parent()) {
+        privacy::close_base(base);
+    }
+    Ok(())
 }
 
 /// A nodePath may hold other data, so only what is recorded here is ever removed from it. The record is found by the PV's name, with
@@ -210,7 +236,7 @@ pub(crate) fn create_recorded_directory(paths: &Paths, path: &Path) -> io::Resul
     record_directory(paths, path)?;
 
     // Any container user may write. The parent directory keeps other users of the host out.
-    host::files::create_dir_if_missing(parent, 0o700)?;
+    privacy::create_base(parent)?;
     host::files::create_dir(path, 0o777)?;
 
     // The PVC is about to say that it exists, and a power cut must not leave that untrue.
@@ -234,7 +260,10 @@ mod tests {
             record_storage_dir(&Paths { storage_dir: Some(data.path().join(name)), ..usual.clone() })
                 .expect("recorded");
         }
-        assert_eq!(usual.all_storage_dirs(), ["a", "b", "storage"].map(|name| data.path().join(name)));
+        assert_eq!(
+            usual.all_storage_dirs(),
+            ["a/skiff-volumes", "b/skiff-volumes", "storage"].map(|name| data.path().join(name))
+        );
     }
 
     #[test]

@@ -141,7 +141,7 @@ impl<'a> PatternPath<'a> {
         let _occupying = OCCUPYING.lock();
         self.check()?;
 
-        host::files::create_dir_if_missing(self.base, 0o700)?;
+        super::privacy::create_base(self.base)?;
         directories::record_base(paths, self.base)?;
         if !self.is_owned()? {
             self.write_record()?;

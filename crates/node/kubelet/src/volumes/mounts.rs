@@ -232,8 +232,8 @@ impl VolumeManager {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
-            let is_in_storage_dir = path.parent() == Some(self.paths.storage_dir().as_path());
-            if is_in_storage_dir || self.paths.is_node_path_volume(path) {
+            if crate::local_path::is_in_storage_dir(&self.paths, path) || self.paths.is_node_path_volume(path)
+            {
                 return Ok(true);
             }
             return crate::local_path::is_pattern_directory(&self.paths, path)

@@ -254,14 +254,18 @@ fn files_return_to_the_pvcs_of_a_stateful_set_and_to_a_pv_that_exists_again() {
 fn a_pattern_chooses_the_path_but_never_that_of_other_files() {
     let shop = Shop::start("path-pattern", "size=600m");
     let cluster = &shop.0;
-    let base = cluster.state().join("disk").display().to_string();
+    let disk = cluster.state().join("disk").display().to_string();
+    let base = format!("{disk}/skiff-volumes");
+    cluster.inside(&format!("mkdir -m 755 {disk} {disk}/photos"));
     cluster.apply(&format!(
         "{{apiVersion: storage.k8s.io/v1, kind: StorageClass, metadata: {{name: named}}, provisioner: rancher.io/local-path,
-           volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {base}, pathPattern: '{{{{ .PVC.Namespace }}}}/data/'}}}}"
+           volumeBindingMode: WaitForFirstConsumer, parameters: {{nodePath: {disk}, pathPattern: '{{{{ .PVC.Namespace }}}}/data/'}}}}"
     ));
     shop.create_claim("db", "named");
     shop.run("db", "echo rows >/data/file");
     assert_eq!(cluster.kubectl("get pv -o jsonpath={..local.path}"), format!("{base}/shop/data"));
+    let modes = || cluster.inside(&format!("stat -c %a {disk} {base} | xargs"));
+    assert_eq!(modes(), "755 700");
     cluster.wait_for(60, "-n shop pvc/db", ".metadata.annotations", |all| all.contains("usedBytes"));
 
     // Neither its pod nor its deletion reaches the first one's files.
@@ -283,6 +287,7 @@ fn a_pattern_chooses_the_path_but_never_that_of_other_files() {
     cluster.inside(&format!("mv {base} {base}.old && mkdir {base} && cp -a {base}.old/* {base}"));
     shop.create_pod("db");
     assert_eq!(shop.run("db", "cat /data/file"), "rows");
+    assert_eq!(modes(), "755 700");
 }
 
 #[test]
@@ -297,7 +302,7 @@ fn a_purge_waits_for_its_disk_and_spares_what_another_node_is_deleting() {
     ));
 
     // Another node has created this entry, and is about to rename a volume into it.
-    let entry = format!("{disk}/.deleted/b2c4d5f6g7");
+    let entry = format!("{disk}/skiff-volumes/.deleted/b2c4d5f6g7");
     cluster.inside(&format!("mkdir -p {entry}"));
     for claim in ["first", "second"] {
         shop.create_claim(claim, "shared");

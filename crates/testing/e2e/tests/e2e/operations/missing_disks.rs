@@ -97,14 +97,17 @@ fn nothing_is_created_in_the_place_of_a_disk_that_is_not_mounted() {
     let (_, command) = advice.split_once(": kubectl ").expect("a command");
     server.run(&format!("skiff kubectl {}", command.lines().next().expect("a line")));
     server.wait_for_table("later", "new");
-    assert_eq!(server.run("ls /mnt/big /mnt/big/volumes | grep -cE 'table|inline|_db' || true"), "0");
+    assert_eq!(
+        server.run("ls /mnt/big /mnt/big/volumes/skiff-volumes | grep -cE 'table|inline|_db' || true"),
+        "0"
+    );
 
     server.mount_disk();
     names.iter().for_each(|name| server.wait_for_table(name, "rows"));
     server.wait_for("skiff why pvc/db", "is bound");
 
     // Once the volume has been on its disk, the acceptance does not cover the next loss.
-    server.run("skiff stop; cp -a mnt/big/volumes/*_later big/volumes; systemctl start skiff-server");
+    server.run("skiff stop; cp -a mnt/big/volumes/skiff-volumes/*_later big/volumes/skiff-volumes; systemctl start skiff-server");
     server.wait_for_table("later", "new");
     server.run("skiff stop; umount /mnt/big; systemctl start skiff-server");
     server.wait_for("skiff why deployment/later", "nothing is mounted at /mnt/big");
@@ -133,7 +136,7 @@ fn a_disk_that_has_only_the_directories_counts_as_missing_data() {
     server.run("skiff kubectl scale deployment recreated --replicas 0; skiff kubectl wait --for delete pod -l app=recreated");
     server.run(
         "skiff stop; umount /mnt/big; sleep 1; mv big old; mkdir big; (cd old; find . -type d) | (cd big; xargs mkdir -p); \
-         cp -a old/volumes/*_copied big/volumes; cp -a old/volumes/*_partial/base big/volumes/*_partial",
+         cp -a old/volumes/skiff-volumes/*_copied big/volumes/skiff-volumes; cp -a old/volumes/skiff-volumes/*_partial/base big/volumes/skiff-volumes/*_partial",
     );
     server.mount_disk();
     server.run("systemctl start skiff-server");
@@ -149,7 +152,7 @@ fn a_disk_that_has_only_the_directories_counts_as_missing_data() {
     assert_eq!(server.run("find big -name table | wc -l"), "1");
 
     // The data comes back for one, and the other starts afresh by the command that `why` prints.
-    server.run("cp -a old/volumes/*_kept next; mv big/volumes/*_kept half; mv next big/volumes/$(basename old/volumes/*_kept)");
+    server.run("cp -a old/volumes/skiff-volumes/*_kept next; mv big/volumes/skiff-volumes/*_kept half; mv next big/volumes/skiff-volumes/$(basename old/volumes/skiff-volumes/*_kept)");
     server.wait_for_table("kept", "rows");
     let advice = server.wait_for("skiff why pvc/recreated", "Bring the data back…kubectl annotate");
     let (_, command) = advice.split_once(": kubectl ").expect("a command");

@@ -103,7 +103,7 @@ fn server_flags_apply(cluster: &Cluster) {
     expect(cluster, OWN_NODE, labels, "ssd b true");
     expect(cluster, OWN_NODE, ".spec.taints[*].key", "a");
     expect(cluster, OWN_NODE, r#".status.addresses[?(@.type=="ExternalIP")].address"#, "192.0.2.9");
-    let volumes = cluster.state().join("volumes").display().to_string();
+    let volumes = cluster.state().join("volumes/skiff-volumes").display().to_string();
     expect(cluster, OWN_NODE, r".metadata.annotations.local-path\.skiff\.dev/folder", &volumes);
     for name in ["api.shop.test", "192.0.2.9"] {
         assert_eq!(cluster.kubectl(&format!("--tls-server-name {name} get --raw /livez")), "ok");

@@ -105,7 +105,7 @@ fn volumes_of_a_path_pattern_are_named_when_kept_and_erased_on_request() {
     assert_shows(&report, "kept the volumes in /var/lib/big…kept the volumes in /var/lib/skiff/storage");
 
     install(&server, "--etcd-snapshot-dir /var/lib/skiff/own");
-    let report = server.run("skiff uninstall --delete-data; ls /var/lib/big/team/outside/rows");
+    let report = server.run("skiff uninstall --delete-data; ls /var/lib/big/skiff-volumes/team/outside/rows");
     assert_shows(&report, "kept the volumes in /var/lib/big…kept the snapshots in /var/lib/skiff/own");
     server.run("test ! -e /var/lib/skiff/storage");
 }

@@ -140,7 +140,7 @@ pub(crate) struct S3Flags {
     /// S3 access key ID; without one, credentials come from an AWS profile, web identity or the instance's role
     #[arg(long, env = "AWS_ACCESS_KEY_ID", hide_env_values = true, value_name = "KEY")]
     pub(crate) etcd_s3_access_key: Option<String>,
-    /// S3 secret access key; other users can see a command line, so prefer config.yaml or the environment
+    /// S3 secret access key
     #[arg(long, env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true, value_name = "SECRET")]
     pub(crate) etcd_s3_secret_key: Option<String>,
     /// S3 session token of temporary credentials

@@ -75,7 +75,7 @@ impl ServiceProcess {
 
     pub fn read_flags(&self, parse: ParseService) -> Result<Service> {
         let origin = Origin::of_process(self.pid).context("cannot read its environment")?;
-        parse(&self.arguments[1..], &origin).context("cannot parse its command line")
+        parse(&origin.reveal(&self.arguments[1..])?, &origin).context("cannot parse its command line")
     }
 }
 

@@ -287,7 +287,8 @@ pub(crate) async fn refresh_installed() -> Result<()> {
 /// name another data directory by now.
 pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
     let Some(service) = read_installed(role)? else { return Ok(()) };
-    let command = std::env::args_os().map(quote_argument).collect::<Vec<_>>().join(" ");
+    let command =
+        host::hidden_arguments::own()?.into_iter().map(quote_argument).collect::<Vec<_>>().join(" ");
     let has_own_command = service.contains(&format!("\nExecStart={command}\n"));
     // A drop-in may have replaced the command.
     let cgroups =

@@ -432,9 +432,11 @@ pub fn restart_process() -> anyhow::Error {
     let mut words = std::env::args_os();
     let program = PathBuf::from(words.next().unwrap_or_default());
     let arguments: Vec<_> = words.collect();
-    let token = std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token));
+    let secrets = ["SKIFF_TOKEN", host::hidden_arguments::VARIABLE];
+    let secrets =
+        Vec::from_iter(secrets.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
 
-    let error = host::process::exec(&program, &arguments, token.as_slice());
+    let error = host::process::exec(&program, &arguments, &secrets);
     anyhow::Error::new(error).context("cannot restart with the new settings")
 }
 

@@ -35,6 +35,7 @@ mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;
 mod runtime_classes;
+mod secret_arguments;
 mod server;
 mod server_condition;
 mod service;
@@ -69,7 +70,15 @@ pub fn main() -> ExitCode {
         return exit_code;
     }
 
-    let (line, sources) = validation::stock_command_line(std::env::args_os());
+    let words = match secret_arguments::hide() {
+        Ok(words) => words,
+        Err(error) => {
+            logging::print_error(&error);
+            return ExitCode::FAILURE;
+        }
+    };
+
+    let (line, sources) = validation::stock_command_line(words.into_iter());
     if matches!(&line.words[..], [_, flag] if flag == "--version")
         && let Err(error) = installer::upgrade::check_if_offered(validation::parse_kept_service)
     {

@@ -19,6 +19,7 @@ pub mod distribution;
 pub mod files;
 pub mod fs_group;
 pub mod heartbeat;
+pub mod hidden_arguments;
 pub mod ip_family;
 pub mod iptables;
 pub mod ipvs;

@@ -18,6 +18,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::confinement::Confinement;
+use crate::hidden_arguments;
 use crate::spawn::spawn;
 use crate::unprivileged::User;
 
@@ -252,7 +253,10 @@ async fn read_bounded(pipe: Option<impl AsyncRead + Unpin>, limit: usize) -> io:
 #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
 pub(crate) fn child_command(program: &Path) -> tokio::process::Command {
     let mut command = tokio::process::Command::new(program);
-    command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(NOTIFY_VARIABLE);
+    command
+        .env_remove(JOIN_TOKEN_VARIABLE)
+        .env_remove(hidden_arguments::VARIABLE)
+        .env_remove(NOTIFY_VARIABLE);
     command
 }
 
@@ -262,7 +266,8 @@ pub fn exec(program: &Path, args: &[OsString], env: &[(&str, OsString)]) -> Proc
     use std::os::unix::process::CommandExt;
     offload::log_queue::flush();
     let mut command = std::process::Command::new(program);
-    let source = command.args(args).env_remove(JOIN_TOKEN_VARIABLE).envs(env.iter().cloned()).exec();
+    command.env_remove(JOIN_TOKEN_VARIABLE).env_remove(hidden_arguments::VARIABLE);
+    let source = command.args(args).envs(env.iter().cloned()).exec();
     ProcessError::Io { program: program.display().to_string(), source }
 }
 

@@ -30,7 +30,7 @@ pub fn ensure_system_path() -> Result<()> {
 
     path.push(SYSTEM_PATH);
     let program = std::env::current_exe().context("cannot find the running executable")?;
-    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let arguments: Vec<_> = host::hidden_arguments::own()?.into_iter().skip(1).collect();
     Err(host::process::exec(&program, &arguments, &[("PATH", path)]).into())
 }
 

@@ -74,7 +74,7 @@ pub fn read_server(data_dir: &Path, parse: ParseService) -> Result<Service> {
         processes.iter().find(|process| is_own_process(process) && is_skiff(process, data_dir, "server"));
     if let Some(process) = running {
         let origin = Origin::of_process(process.pid).context("cannot read the server's environment")?;
-        return parse(process.arguments().get(1..).unwrap_or_default(), &origin);
+        return parse(origin.reveal(&process.arguments())?.get(1..).unwrap_or_default(), &origin);
     }
 
     let installed = Installed::read(Path::new("/"), "server")?.parse(parse)?;

@@ -22,6 +22,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 use clap::{Arg, Command};
 use field_support::flags::Program;
+use host::hidden_arguments;
 use offload::PathExt;
 use small_code::CollectBTree;
 
@@ -83,6 +84,13 @@ impl Origin {
 
         let directory = offload::fs::read_link(format!("/proc/{pid}/cwd"))?;
         Ok(Self { environment: environment.collect_btree(), directory, root: "/".into() })
+    }
+
+    /// The arguments that the process list shows of this origin's process, with the secrets that it has hidden.
+    pub fn reveal(&self, shown: &[String]) -> Result<Vec<String>> {
+        let words = shown.iter().map(OsString::from);
+        let words = hidden_arguments::reveal(words, self.variable(hidden_arguments::VARIABLE))?;
+        Ok(words.iter().map(|word| word.to_string_lossy().into_owned()).collect())
     }
 
     /// A variable, unless it is empty.

@@ -120,6 +120,8 @@ fn a_server_converts_two_join_and_agents_outlast_the_first() {
         cluster.api().wait_until_created::<Node>(node);
     }
     assert_eq!(members(&cluster, &cluster.data()), ["skiff-node", "three", "two"]);
+    let shown = cluster.inside("ps -ww -C skiff -o args");
+    assert!(shown.contains("--token (hidden)") && !shown.contains(TOKEN), "{shown}");
     assert_eq!(kubectl(&cluster, &two, "get secret kept -o jsonpath={.data.key}").as_deref(), Ok("dmFsdWU="));
     let settings = cluster.get("configmap -n kube-system skiff-cluster-settings");
     assert_eq!(settings["data"]["service-cidr"], "10.77.0.0/16");

@@ -1,0 +1,107 @@
+//! Arguments that the process list does not show.
+//!
+//! Every user can read `/proc/PID/cmdline`, but only a process's owner its environment. So a process executes itself again, with a
+//! placeholder for each secret and the secrets in a variable. Unlike arguments that are overwritten, these can still be read by the
+//! commands that need a running server's settings.
+
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::process::CommandExt as _;
+
+/// Has the secrets in hexadecimal, separated by commas. Unlike a name that starts with `SKIFF_`, it is no setting to be installed.
+pub const VARIABLE: &str = "_SKIFF_HIDDEN_ARGUMENTS";
+const PLACEHOLDER: &[u8] = b"(hidden)";
+
+/// A command line has a placeholder without its secret. Taken literally, that would be a token that everyone knows.
+#[derive(Debug, thiserror::Error)]
+#[error("an argument ends with (hidden), as in the process list; pass the real value")]
+pub struct MissingSecret;
+
+/// Where a secret is in a command line. It lasts until the end of its word.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Secret {
+    /// The index of the word.
+    pub word: usize,
+    /// The offset in the word, in bytes.
+    pub start: usize,
+}
+
+/// This process's arguments, program first, with their secrets.
+pub fn own() -> Result<Vec<OsString>, MissingSecret> {
+    reveal(std::env::args_os(), std::env::var_os(VARIABLE).as_deref())
+}
+
+/// Replaces the placeholders in a process's arguments, given its [`VARIABLE`].
+pub fn reveal(
+    words: impl IntoIterator<Item = OsString>,
+    variable: Option<&OsStr>,
+) -> Result<Vec<OsString>, MissingSecret> {
+    let mut secrets = variable.and_then(OsStr::to_str).into_iter().flat_map(|all| all.split(','));
+    let mut revealed = Vec::new();
+    for word in words {
+        let Some(visible) = word.as_bytes().strip_suffix(PLACEHOLDER) else {
+            revealed.push(word);
+            continue;
+        };
+        let secret = secrets.next().and_then(decode).ok_or(MissingSecret)?;
+        revealed.push(OsString::from_vec([visible, &secret].concat()));
+    }
+    Ok(revealed)
+}
+
+/// Executes this program again with `words`, unless the process list shows none of their `secrets`, which are in order. The
+/// process keeps its ID, and must not have done anything yet.
+#[expect(clippy::disallowed_methods, reason = "the same process goes on, with all of its environment")]
+pub fn hide(words: &[OsString], secrets: &[Secret]) -> io::Result<()> {
+    let (shown, variable) = conceal(words, secrets);
+    if std::env::args_os().eq(shown.iter().cloned()) {
+        return Ok(());
+    }
+
+    let Some((name, arguments)) = shown.split_first() else { return Ok(()) };
+    // /proc/self/exe would rename the process to `exe`.
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    Err(command.arg0(name).args(arguments).env(VARIABLE, variable).exec())
+}
+
+/// Returns the words with placeholders, and the value of [`VARIABLE`].
+fn conceal(words: &[OsString], secrets: &[Secret]) -> (Vec<OsString>, String) {
+    let mut shown = words.to_vec();
+    let mut encoded = Vec::new();
+    for secret in secrets {
+        let (visible, hidden) = words[secret.word].as_bytes().split_at(secret.start);
+        shown[secret.word] = OsString::from_vec([visible, PLACEHOLDER].concat());
+        encoded.push(encode(hidden));
+    }
+    (shown, encoded.join(","))
+}
+
+fn encode(bytes: &[u8]) -> String {
+    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).concat()
+}
+
+fn decode(text: &str) -> Option<Vec<u8>> {
+    if text.is_empty() {
+        return None;
+    }
+    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_return_to_their_places_and_a_placeholder_is_never_a_value() {
+        let words = ["skiff", "--token", "a,b é", "", "--key=c"].map(OsString::from);
+        let (shown, variable) =
+            conceal(&words, &[Secret { word: 2, start: 0 }, Secret { word: 4, start: 6 }]);
+        assert_eq!(shown, ["skiff", "--token", "(hidden)", "", "--key=(hidden)"]);
+        assert_eq!(reveal(shown.clone(), Some(variable.as_ref())).expect("revealed"), words);
+
+        for incomplete in [None, Some(""), Some("61"), Some("61,6"), Some("61,zz")] {
+            assert!(reveal(shown.clone(), incomplete.map(OsStr::new)).is_err(), "{incomplete:?}");
+        }
+    }
+}

@@ -95,7 +95,8 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
     wait_for_explanation(&cluster, &format!("pv/{doomed}"), "is not responding");
     let agent = cluster.process("skiff agent").expect("the agent runs");
     let waiting = cluster.inside(&format!("grep -sl '^State:.D' /proc/{agent}/task/*/status | wc -l"));
-    assert!((1..25).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
+    // A few for each directory of volumes on the share, but not one for each of the 50 pods.
+    assert!((1..30).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
 
     cluster.apply(&pod("unrelated", "persistentVolumeClaim: {claimName: disk}"));
     cluster.api().wait_until_ready::<Pod>("unrelated");

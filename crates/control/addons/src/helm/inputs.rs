@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::chart::{InvalidChart, service_account, setting};
 use super::plan::FailurePolicy;
+use super::private_urls::{self, INDEXED_CHART};
 use super::release::Location;
 use super::set_values::{self, Assignment};
 use super::values::{self, MAX_BYTES, read_referenced, secret_key};
@@ -25,6 +26,8 @@ pub(super) const REPOSITORIES_FILE: &str = "repositories.yaml";
 pub(super) const REGISTRY_FILE: &str = "registry.json";
 pub(super) const ARGUMENTS_FILE: &str = "arguments.sh";
 const ARCHIVE_FILE: &str = "chart.tgz";
+/// run.sh looks for it beside the arguments.
+const INDEX_FILE: &str = "repo-index.yaml";
 const CA_FILE: &str = "ca.pem";
 const STATIC_URL: &str = "https://%{KUBERNETES_API}%/static/";
 const STABLE_REPOSITORY: &str = "https://charts.helm.sh/stable";
@@ -178,7 +181,12 @@ impl Inputs {
         let repository = setting(chart, "repo");
         if name.contains("://") {
             self.choose_url(chart, name)?;
-            return Ok(None);
+            if !private_urls::is_private_archive(&self.source) {
+                return Ok(None);
+            }
+            self.add_file(INDEX_FILE, private_urls::index_of(name).into());
+            INDEXED_CHART.clone_into(&mut self.source);
+            return Ok(Some(name));
         }
 
         self.flags.extend(setting(chart, "version").map(|version| format!("--version={version}")));
@@ -234,10 +242,18 @@ impl Inputs {
         let spec = &chart["spec"];
         let mut entry = json!({
             "name": "repo",
-            "url": repository,
             "insecure_skip_tls_verify": spec["insecureSkipTLSVerify"] == true,
             "pass_credentials_all": spec["authPassCredentials"] == true,
         });
+
+        if let Some(repository) = repository {
+            let (url, login) = private_urls::split_login(repository);
+            entry["url"] = url.into();
+            if let Some(login) = login {
+                entry["username"] = login.username.into();
+                entry["password"] = login.password.into();
+            }
+        }
 
         let ca_map =
             self.read_credential(client, chart, "ConfigMap", "repoCAConfigMap").await?.unwrap_or_default();
@@ -264,7 +280,7 @@ impl Inputs {
                     entry[field] = path.into();
                 }
             }
-            Some(_) if repository.is_none() => {
+            Some(_) if repository.is_none() || self.files.contains_key(INDEX_FILE) => {
                 self.remarks.push("the password of authSecret is only used for an HTTP repo; OCI takes dockerRegistrySecret");
             }
             Some(secret) => {

@@ -16,6 +16,7 @@ pub(crate) mod kinds;
 mod observed;
 mod placement;
 mod plan;
+mod private_urls;
 mod reconcile;
 mod release;
 mod report;

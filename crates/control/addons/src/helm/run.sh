@@ -11,7 +11,13 @@ if [ -e "$PRIVATE_ARGUMENTS" ]; then
 fi
 
 export NO_PROXY="${NO_PROXY:-},$KUBERNETES_SERVICE_HOST,.svc"
-if [ -e "$HELM_REPOSITORY_CONFIG" ]; then
+index=${PRIVATE_ARGUMENTS%/*}/repo-index.yaml
+if [ -e "$index" ]; then
+  # It stands in for a repository's. Helm reads it from its cache, which must be writable.
+  export HELM_REPOSITORY_CACHE="$HOME"
+  IFS= read -r line <"$index"
+  printf '%s\n' "$line" >"$HOME/repo-index.yaml"
+elif [ -e "$HELM_REPOSITORY_CONFIG" ]; then
   helm repo update
 fi
 if [ -n "${UNINSTALL_FIRST:-}" ]; then

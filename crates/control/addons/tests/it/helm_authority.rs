@@ -224,9 +224,10 @@ async fn values_are_only_in_the_jobs_secret() {
     assert_eq!(file("HelmChart.set.2"), "hidden-2");
     assert_eq!(
         file("arguments.sh"),
-        "set -- '--set-string=list={hidden-4}' '--set-json=map={\"key\":\"hidden-3\"}' \"$@\" \
-         'https://robot:hidden-1@charts.example/a.tgz'\n"
+        "set -- '--set-string=list={hidden-4}' '--set-json=map={\"key\":\"hidden-3\"}' \"$@\"\n"
     );
+    assert!(file("repo-index.yaml").contains(r#"["https://charts.example/a.tgz"]"#));
+    assert!(file("repositories.yaml").contains(r#""password":"hidden-1""#));
 }
 
 #[tokio::test]

@@ -142,7 +142,7 @@ fn charts_come_from_repositories_registries_and_users() {
         .replace("CONTENT", &json!(content).to_string());
     cluster.apply(&objects);
 
-    for name in ["repo", "oci"] {
+    for name in ["repo", "url", "oci"] {
         wait_for_report(&cluster, name, "is deployed");
     }
     // A chart that runs as a ServiceAccount respects the taint.

@@ -29,6 +29,11 @@ spec:
 ---
 apiVersion: helm.cattle.io/v1
 kind: HelmChart
+metadata: {name: url}
+spec: {chart: "https://robot:ses%61me@NODE:8443/demo-1.0.0.tgz", repoCAConfigMap: {name: ca}}
+---
+apiVersion: helm.cattle.io/v1
+kind: HelmChart
 metadata: {name: oci}
 spec:
   chart: oci://NODE:5443/charts/demo

@@ -101,7 +101,9 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
     cluster.apply(&pod("unrelated", "persistentVolumeClaim: {claimName: disk}"));
     cluster.api().wait_until_ready::<Pod>("unrelated");
     cluster.kubectl("delete pod/typed-0 pod/unrelated pvc/disk --grace-period 1 --timeout=60s");
-    until(60, "the other volume is removed", || std::fs::read_dir(&disk).expect("a directory").count() == 0);
+    // `ls` leaves out `.deleted`, which keeps the files.
+    let list = format!("ls {}/skiff-volumes", disk.display());
+    until(60, "the other volume is removed", || cluster.inside(&list).is_empty());
 
     cluster.inside(&format!("umount --lazy --no-canonicalize {share}"));
     cluster.kill_nine("^sleep 7001");

@@ -22,21 +22,31 @@ fn canonical_name(name: &str) -> String {
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
 }
 
+fn is_known(name: &str) -> bool {
+    NAMES.split(' ').any(|known| known == name)
+}
+
 /// `add` stays as it is written: admission has evaluated that spelling, and `CAP_SYS_ADMIN` must not begin to grant anything.
 pub(super) fn of_container(container: &Container) -> Capability {
     let Capabilities { add, drop } = requested(container);
+    let dropped = drop.iter().flatten().map(|name| canonical_name(name));
     Capability {
         add_capabilities: add.unwrap_or_default(),
-        drop_capabilities: drop.iter().flatten().map(|name| canonical_name(name)).collect(),
+        drop_capabilities: dropped.filter(|name| is_known(name)).collect(),
         add_ambient_capabilities: Vec::new(),
     }
 }
 
 /// Refuses a container that drops an unknown name, because it would keep the capability that was meant.
 pub fn verify_dropped_capabilities(container: &Container) -> Result<(), ConfigError> {
-    for written in requested(container).drop.unwrap_or_default() {
-        let name = canonical_name(&written);
-        if !NAMES.split(' ').any(|known| known == name) {
+    let dropped = requested(container).drop.unwrap_or_default();
+    // Then it has only what it adds by name.
+    if dropped.iter().any(|written| canonical_name(written) == "ALL") {
+        return Ok(());
+    }
+
+    for written in dropped {
+        if !is_known(&canonical_name(&written)) {
             return Err(ConfigError::new(format!(
                 "container {} has the unknown capability {written:?} in securityContext.capabilities.drop; \
                  use ALL or a name from capabilities(7), such as NET_RAW",
@@ -68,6 +78,13 @@ mod tests {
         assert_eq!(found.drop_capabilities, ["NET_RAW", "CHOWN", "KILL", "ALL", "SYSLOG"]);
         assert_eq!(found.add_capabilities, written);
         assert_eq!(verify_dropped_capabilities(&container(&written)), Ok(()));
+    }
+
+    #[test]
+    fn an_unknown_drop_beside_all_is_ignored() {
+        let container = container(&["NET_RAWW", "all"]);
+        assert_eq!(verify_dropped_capabilities(&container), Ok(()));
+        assert_eq!(of_container(&container).drop_capabilities, ["ALL"]);
     }
 
     #[test]

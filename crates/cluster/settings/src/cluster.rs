@@ -429,14 +429,16 @@ async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option
 
 /// Returns only if the program cannot be run.
 pub fn restart_process() -> anyhow::Error {
-    let mut words = std::env::args_os();
+    // The file may be 0.5 by now, which would take the placeholder of a hidden token for the token.
+    let mut words = match host::hidden_arguments::own() {
+        Ok(words) => words.into_iter(),
+        Err(error) => return error.into(),
+    };
     let program = PathBuf::from(words.next().unwrap_or_default());
     let arguments: Vec<_> = words.collect();
-    let secrets = ["SKIFF_TOKEN", host::hidden_arguments::VARIABLE];
-    let secrets =
-        Vec::from_iter(secrets.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+    let token = std::env::var_os("SKIFF_TOKEN").map(|token| ("SKIFF_TOKEN", token));
 
-    let error = host::process::exec(&program, &arguments, &secrets);
+    let error = host::process::exec(&program, &arguments, token.as_slice());
     anyhow::Error::new(error).context("cannot restart with the new settings")
 }
 

@@ -14,7 +14,9 @@ const NODE_COMMANDS: [&str; 2] = ["agent", "server"];
 /// Returns this process's arguments, once other users cannot read their secrets.
 pub fn hide() -> Result<Vec<OsString>> {
     let words = hidden_arguments::own()?;
-    hidden_arguments::hide(&words, &find(&words)).context(
+    let secrets = find(&words);
+    hidden_arguments::check(&words, &secrets)?;
+    hidden_arguments::hide(&words, &secrets).context(
         "cannot hide the secrets among the arguments; pass them in config.yaml or in the environment",
     )?;
     Ok(words)

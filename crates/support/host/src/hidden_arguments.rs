@@ -4,10 +4,11 @@
 //! placeholder for each secret and the secrets in a variable. Unlike arguments that are overwritten, these can still be read by the
 //! commands that need a running server's settings.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 
 /// Has the secrets in hexadecimal, separated by commas. Unlike a name that starts with `SKIFF_`, it is no setting to be installed.
 pub const VARIABLE: &str = "_SKIFF_HIDDEN_ARGUMENTS";
@@ -32,12 +33,14 @@ pub fn own() -> Result<Vec<OsString>, MissingSecret> {
     reveal(std::env::args_os(), std::env::var_os(VARIABLE).as_deref())
 }
 
-/// Replaces the placeholders in a process's arguments, given its [`VARIABLE`].
+/// Replaces the placeholders in a process's arguments, given its [`VARIABLE`]. A process without it has hidden nothing.
 pub fn reveal(
     words: impl IntoIterator<Item = OsString>,
     variable: Option<&OsStr>,
 ) -> Result<Vec<OsString>, MissingSecret> {
-    let mut secrets = variable.and_then(OsStr::to_str).into_iter().flat_map(|all| all.split(','));
+    let Some(variable) = variable else { return Ok(words.into_iter().collect()) };
+
+    let mut secrets = variable.to_str().into_iter().flat_map(|all| all.split(','));
     let mut revealed = Vec::new();
     for word in words {
         let Some(visible) = word.as_bytes().strip_suffix(PLACEHOLDER) else {
@@ -50,17 +53,30 @@ pub fn reveal(
     Ok(revealed)
 }
 
-/// Executes this program again with `words`, unless the process list shows none of their `secrets`, which are in order. The
+/// Fails if one of the `secrets` was copied from the process list.
+pub fn check(words: &[OsString], secrets: &[Secret]) -> Result<(), MissingSecret> {
+    if secrets.iter().any(|secret| words[secret.word].as_bytes().ends_with(PLACEHOLDER)) {
+        return Err(MissingSecret);
+    }
+    Ok(())
+}
+
+/// Executes this program again with `words`, unless the process list shows none of their `secrets`. The
 /// process keeps its ID, and must not have done anything yet.
 #[expect(clippy::disallowed_methods, reason = "the same process goes on, with all of its environment")]
 pub fn hide(words: &[OsString], secrets: &[Secret]) -> io::Result<()> {
-    let (shown, variable) = conceal(words, secrets);
-    if std::env::args_os().eq(shown.iter().cloned()) {
+    if secrets.is_empty() {
         return Ok(());
     }
 
+    let (shown, variable) = conceal(words, secrets);
     let Some((name, arguments)) = shown.split_first() else { return Ok(()) };
-    // /proc/self/exe would rename the process to `exe`.
+    if std::env::args_os().eq(shown.iter().cloned()) {
+        // The kernel has named the process after the file, but `pidof` and `pkill` look for the symlink that started it.
+        let name = CString::new(Path::new(name).file_name().unwrap_or(name).as_bytes())?;
+        return Ok(rustix::thread::set_name(&name)?);
+    }
+
     let mut command = std::process::Command::new(std::env::current_exe()?);
     Err(command.arg0(name).args(arguments).env(VARIABLE, variable).exec())
 }
@@ -69,9 +85,15 @@ pub fn hide(words: &[OsString], secrets: &[Secret]) -> io::Result<()> {
 fn conceal(words: &[OsString], secrets: &[Secret]) -> (Vec<OsString>, String) {
     let mut shown = words.to_vec();
     let mut encoded = Vec::new();
-    for secret in secrets {
-        let (visible, hidden) = words[secret.word].as_bytes().split_at(secret.start);
-        shown[secret.word] = OsString::from_vec([visible, PLACEHOLDER].concat());
+    for (index, word) in words.iter().enumerate() {
+        let word = word.as_bytes();
+        // An ordinary word that looks like a placeholder must get its own text back.
+        let lookalike = word.strip_suffix(PLACEHOLDER).map(<[u8]>::len);
+        let secret = secrets.iter().find(|secret| secret.word == index);
+        let Some(start) = secret.map(|secret| secret.start).or(lookalike) else { continue };
+
+        let (visible, hidden) = word.split_at(start);
+        shown[index] = OsString::from_vec([visible, PLACEHOLDER].concat());
         encoded.push(encode(hidden));
     }
     (shown, encoded.join(","))
@@ -100,8 +122,20 @@ mod tests {
         assert_eq!(shown, ["skiff", "--token", "(hidden)", "", "--key=(hidden)"]);
         assert_eq!(reveal(shown.clone(), Some(variable.as_ref())).expect("revealed"), words);
 
-        for incomplete in [None, Some(""), Some("61"), Some("61,6"), Some("61,zz")] {
-            assert!(reveal(shown.clone(), incomplete.map(OsStr::new)).is_err(), "{incomplete:?}");
+        for incomplete in ["", "61", "61,6", "61,zz"] {
+            assert!(reveal(shown.clone(), Some(incomplete.as_ref())).is_err(), "{incomplete:?}");
         }
+        assert!(check(&shown, &[Secret { word: 4, start: 6 }]).is_err());
+    }
+
+    #[test]
+    fn an_ordinary_argument_may_look_like_a_placeholder() {
+        let words = ["skiff", "note=(hidden)", "--token", "a"].map(OsString::from);
+        let secrets = [Secret { word: 3, start: 0 }];
+        assert_eq!(reveal(words.clone(), None).expect("nothing is hidden"), words);
+        check(&words, &secrets).expect("a real token");
+
+        let (shown, variable) = conceal(&words, &secrets);
+        assert_eq!(reveal(shown, Some(variable.as_ref())).expect("revealed"), words);
     }
 }

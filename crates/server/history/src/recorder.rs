@@ -306,7 +306,8 @@ impl State {
             Visibility::Nothing => u64::MAX,
         };
         let above_revision = hidden_until.max(query.above_revision);
-        let had_access = self.access_filter(key, query)?;
+        // It takes a pass over all files, which a query that finds no change does not need.
+        let mut access_filter = None;
         let mut hides_changes = false;
 
         let mut out = br#"{"kind":"History","items":["#.to_vec();
@@ -343,6 +344,10 @@ impl State {
                 if matches!(query.scope, HistoryScope::DeletionsBelow(_)) && change.after.is_some() {
                     continue;
                 }
+                let had_access = match &mut access_filter {
+                    Some(filter) => filter,
+                    unknown => unknown.insert(self.access_filter(key, query)?),
+                };
                 if !had_access(&change) {
                     hides_changes = true;
                     continue;

@@ -258,7 +258,9 @@ impl RequestHandler {
             return Err(ApiError::bad_request("erasing a history does not support dryRun"));
         }
 
-        let object_path = call.target.path().strip_prefix(FORGET_PATH).ok_or_else(ApiError::no_such_path)?;
+        let object_path = call.target.path().strip_prefix(FORGET_PATH);
+        let object_path =
+            object_path.filter(|path| path.starts_with('/')).ok_or_else(ApiError::no_such_path)?;
         let object = path::parse(&call.method, object_path, &call.query)?;
         let key = route::find_store_key(&self.registry.cache.catalog(), &object)?;
         let erased = registry::forget(&self.registry, &call.user, key).await?;

@@ -128,6 +128,9 @@ pub async fn undo_change(target: &Target, revision: Option<u64>, options: Option
         }
         None => match intent::last_change(&changes.entries, current.as_ref()) {
             Ok(entry) => entry,
+            Err(NoIntent::NotRecorded) if changes.hides_changes => {
+                bail!("no change of {label} by a user is visible to you")
+            }
             Err(NoIntent::NotRecorded) => bail!("no change of {label} by a user is recorded"),
             Err(NoIntent::Gap) => {
                 bail!("the last change of {label} was not recorded by this server; give --revert a revision")

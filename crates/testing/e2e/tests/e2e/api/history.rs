@@ -150,6 +150,8 @@ fn an_administrator_erases_an_object(cluster: &Cluster) {
     let refusal =
         cluster.try_kubectl("--as ann delete --raw /v1-skiff/history/api/v1/namespaces/shop/secrets/old");
     assert!(refusal.expect_err("no administrator").contains("cannot delete path"));
+    let mistyped = cluster.try_kubectl("delete --raw /v1-skiff/historyapi/v1/namespaces/shop/secrets/old");
+    assert!(mistyped.expect_err("no such path").contains("NotFound"));
     let search = format!("grep -r secrets/shop/old {}", cluster.data().join("server/history").display());
     cluster.inside(&search);
 

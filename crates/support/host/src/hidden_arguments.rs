@@ -47,7 +47,8 @@ pub fn reveal(
             revealed.push(word);
             continue;
         };
-        let secret = secrets.next().and_then(decode).ok_or(MissingSecret)?;
+        let secret = secrets.next().filter(|text| !text.is_empty()).and_then(|text| hex::decode(text).ok());
+        let secret = secret.ok_or(MissingSecret)?;
         revealed.push(OsString::from_vec([visible, &secret].concat()));
     }
     Ok(revealed)
@@ -94,20 +95,9 @@ fn conceal(words: &[OsString], secrets: &[Secret]) -> (Vec<OsString>, String) {
 
         let (visible, hidden) = word.split_at(start);
         shown[index] = OsString::from_vec([visible, PLACEHOLDER].concat());
-        encoded.push(encode(hidden));
+        encoded.push(hex::encode(hidden));
     }
     (shown, encoded.join(","))
-}
-
-fn encode(bytes: &[u8]) -> String {
-    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).concat()
-}
-
-fn decode(text: &str) -> Option<Vec<u8>> {
-    if text.is_empty() {
-        return None;
-    }
-    (0..text.len()).step_by(2).map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }
 
 #[cfg(test)]

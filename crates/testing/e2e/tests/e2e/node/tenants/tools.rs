@@ -9,6 +9,12 @@ use crate::harness::machine::{Cluster, binary, until};
 const FORGERY: &str = "-> FORGED: run it\n-> FORGED\nSafe: FORGED\r\u{2028}\u{202e}\u{1b}[2K";
 
 pub(super) fn the_administrators_tools_quote_the_odd_team(cluster: &Cluster) {
+    // The history shows the team's tools only what happens once they have access.
+    cluster.kubectl(&format!("{ODD_TEAM} create serviceaccount tools"));
+    cluster.kubectl(&format!(
+        "{ODD_TEAM} create rolebinding tools --clusterrole admin --serviceaccount odd:tools"
+    ));
+
     plant_forgeries(cluster);
     let admin = cluster.kubeconfig().display().to_string();
 
@@ -89,10 +95,6 @@ fn plant_forgeries(cluster: &Cluster) {
 }
 
 fn kubeconfig_of_odd_team(cluster: &Cluster) -> String {
-    cluster.kubectl(&format!("{ODD_TEAM} create serviceaccount tools"));
-    cluster.kubectl(&format!(
-        "{ODD_TEAM} create rolebinding tools --clusterrole admin --serviceaccount odd:tools"
-    ));
     let token = cluster.kubectl(&format!("{ODD_TEAM} create token tools"));
 
     let mut config: Value =

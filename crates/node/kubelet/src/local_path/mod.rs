@@ -71,14 +71,18 @@ pub(crate) async fn run(context: Context, own_node: Informer<Node>, name: String
 
 /// Also protects the volumes that no pod uses.
 fn close_known_bases(paths: &Paths) {
-    match privacy::known_bases(paths) {
-        Ok(bases) => {
-            for base in bases {
-                // Nothing waits for it, since it may be on a share that hangs.
-                drop(small_code::spawn_blocking(move || privacy::close_base(&base)));
+    let bases = match privacy::known_bases(paths) {
+        Ok(bases) => Vec::from_iter(bases),
+        Err(error) => return tracing::warn!(%error, "failed to read which directories have volumes"),
+    };
+
+    // Nothing waits for them, since they may be on a share that hangs. One below another would hang with it, so they share a thread.
+    for nested in bases.chunk_by(|outer, inner| inner.starts_with(outer)).map(<[_]>::to_vec) {
+        drop(small_code::spawn_blocking(move || {
+            for base in nested {
+                privacy::close_base(&base);
             }
-        }
-        Err(error) => tracing::warn!(%error, "failed to read which directories have volumes"),
+        }));
     }
 }
 

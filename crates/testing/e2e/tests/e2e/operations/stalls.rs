@@ -96,7 +96,7 @@ fn a_share_that_hangs_holds_up_only_its_pods() {
     let agent = cluster.process("skiff agent").expect("the agent runs");
     let waiting = cluster.inside(&format!("grep -sl '^State:.D' /proc/{agent}/task/*/status | wc -l"));
     // A few for each directory of volumes on the share, but not one for each of the 50 pods.
-    assert!((1..30).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
+    assert!((1..25).contains(&waiting.parse::<usize>().expect("a count")), "{waiting} threads wait");
 
     cluster.apply(&pod("unrelated", "persistentVolumeClaim: {claimName: disk}"));
     cluster.api().wait_until_ready::<Pod>("unrelated");

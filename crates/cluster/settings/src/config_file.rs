@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::decode::MAX_BYTES;
 use api_machinery::decode::yaml::{self, Setting};
 use clap::Args;
@@ -35,8 +35,8 @@ pub(crate) struct ConfigFile {
 }
 
 /// Reads the file and then its drop-ins. Only the default file may be missing together with its drop-ins.
-pub(crate) fn read_all(path: &Path, may_be_missing: bool, dialect: Dialect) -> Result<Vec<ConfigFile>> {
-    let mut paths = drop_ins(path, dialect)?;
+pub(crate) fn read_all(path: &Path, may_be_missing: bool) -> Result<Vec<ConfigFile>> {
+    let mut paths = drop_ins(path)?;
     let is_missing = matches!(path.lstat(), Err(error) if error.kind() == ErrorKind::NotFound);
     let is_required = paths.is_empty() && !may_be_missing;
     if !is_missing || is_required {
@@ -56,8 +56,21 @@ fn read(path: PathBuf) -> Result<ConfigFile> {
     Ok(ConfigFile { path, settings })
 }
 
-/// The `.yaml` and `.yml` files in `FILE.d`, in the order of their names. Hidden files, such as editors' locks, are skipped.
-fn drop_ins(file: &Path, dialect: Dialect) -> Result<Vec<PathBuf>> {
+/// The `.yaml` and `.yml` files in `FILE.d`, in the order of their names.
+fn drop_ins(file: &Path) -> Result<Vec<PathBuf>> {
+    list_drop_ins(file, &[".yaml", ".yml"])
+}
+
+/// Refuses a drop-in that a server or agent would skip. Other commands must still work beside it.
+pub(crate) fn check_drop_in_names(file: &Path) -> Result<()> {
+    if let Some(mistaken) = list_drop_ins(file, &MISTAKEN_ENDINGS)?.first() {
+        bail!("{} would not be read; give it the ending .yaml, or .disabled", mistaken.display());
+    }
+    Ok(())
+}
+
+/// Hidden files, such as editors' locks, are skipped.
+fn list_drop_ins(file: &Path, endings: &[&str]) -> Result<Vec<PathBuf>> {
     let directory = file.with_added_extension("d");
     let failed = || format!("cannot read {}", directory.display());
     let entries = match offload::fs::read_dir(&directory) {
@@ -69,17 +82,11 @@ fn drop_ins(file: &Path, dialect: Dialect) -> Result<Vec<PathBuf>> {
     for entry in entries {
         let entry = entry.with_context(failed)?;
         let name = entry.file_name().to_string_lossy().to_lowercase();
-        let is_yaml = name.ends_with(".yaml") || name.ends_with(".yml");
         if name.starts_with('.') || entry.path().is_directory() {
             continue;
         }
 
-        ensure!(
-            dialect == Dialect::K3s || !MISTAKEN_ENDINGS.iter().any(|ending| name.ends_with(ending)),
-            "{} would not be read; give it the ending .yaml, or .disabled",
-            entry.path().display()
-        );
-        files.extend(is_yaml.then(|| entry.path()));
+        files.extend(endings.iter().any(|ending| name.ends_with(ending)).then(|| entry.path()));
         ensure!(files.len() <= MAX_DROP_INS, "{} has more than {MAX_DROP_INS} drop-ins", directory.display());
     }
 
@@ -89,7 +96,7 @@ fn drop_ins(file: &Path, dialect: Dialect) -> Result<Vec<PathBuf>> {
 
 /// The value of one key in the named file, or in the default one.
 pub fn value(file: Option<&Path>, key: &str) -> Result<Option<String>> {
-    let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none(), Dialect::Skiff)?;
+    let files = read_all(file.unwrap_or(Path::new(DEFAULT_FILE)), file.is_none())?;
     let last = files.into_iter().flat_map(|file| file.settings).rfind(|setting| setting.key == key);
     let Some(mut setting) = last else { return Ok(None) };
 
@@ -111,7 +118,7 @@ pub enum Dialect {
 /// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.
 pub fn values(file: &Path, dialect: Dialect) -> Result<BTreeMap<String, Vec<String>>> {
     let mut merged = BTreeMap::<String, Vec<String>>::new();
-    for file in read_all(file, true, dialect)? {
+    for file in read_all(file, true)? {
         for setting in file.settings {
             let values = merged.entry(setting.key.trim_end_matches('+').to_owned()).or_default();
             let adds_entries =

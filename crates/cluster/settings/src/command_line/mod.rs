@@ -170,7 +170,9 @@ impl CommandLine {
             let mut k3s = line.take_typed_k3s_flags(&command);
             // A server has applied the files for its agent.
             if origin.variable(supervised::VARIABLE).is_none() {
-                let files = read_files(given.get("config").map(OsString::as_os_str), origin)?;
+                let named = given.get("config").map(OsString::as_os_str);
+                config_file::check_drop_in_names(&locate_file(named, origin))?;
+                let files = read_files(named, origin)?;
                 line.add_files(&command, &files, &given, paths, &mut k3s);
             }
             line.add_k3s_flags(k3s, &command, &given, paths);
@@ -498,14 +500,14 @@ fn k3s_flag_of(word: &OsStr) -> Option<k3s::K3sFlag> {
 }
 
 fn read_files(named: Option<&OsStr>, origin: &Origin) -> Result<Vec<ConfigFile>> {
+    config_file::read_all(&locate_file(named, origin), named.is_none())
+}
+
+fn locate_file(named: Option<&OsStr>, origin: &Origin) -> PathBuf {
     let path = Path::new(named.unwrap_or(DEFAULT_FILE.as_ref()));
     let below_root = origin.root.join(path.strip_prefix("/").unwrap_or(path));
     let use_root = named.is_none() || (path.is_absolute() && below_root.is_present());
-    config_file::read_all(
-        if use_root { &below_root } else { path },
-        named.is_none(),
-        config_file::Dialect::Skiff,
-    )
+    if use_root { below_root } else { path.to_owned() }
 }
 
 /// The subcommand, and the index of the word after it.

@@ -34,24 +34,30 @@ impl Installed {
     }
 
     /// The command, with the `--data-dir` and `--cgroup-root` that its variables or a configuration file of its own give it.
-    pub fn command_with_locations(&self) -> Option<Vec<String>> {
-        let mut command = self.command.clone()?;
+    ///
+    /// Fails if only that file could name the data directory and cannot be read, since the default may be another installation's.
+    fn command_with_locations(&self, is_data_dir_given: bool) -> Result<Option<Vec<String>>> {
+        let Some(mut command) = self.command.clone() else { return Ok(None) };
         if data_dir_of(&command).is_none() {
             command.extend(self.variable("SKIFF_DATA_DIR").map(|value| format!("--data-dir={value}")));
         }
 
         let file = path_flag_value(&command, &["--config", "-c"]);
         let file = file.or_else(|| self.variable(config_file::VARIABLE).map(PathBuf::from));
-        let Some(file) = file else { return Some(command) };
+        let Some(file) = file else { return Ok(Some(command)) };
+        let knows_data_dir = is_data_dir_given || data_dir_of(&command).is_some();
 
         // Of several words for one flag, the first is taken.
         for key in ["data-dir", "cgroup-root"] {
             match config_file::value(Some(&file), key) {
                 Ok(value) => command.extend(value.map(|value| format!("--{key}={value}"))),
-                Err(error) => tracing::warn!("cannot read the service's {key}: {error:#}"),
+                Err(error) if knows_data_dir => tracing::warn!("cannot read the service's {key}: {error:#}"),
+                Err(error) => {
+                    return Err(error.context("cannot find the service's data directory; pass --data-dir"));
+                }
             }
         }
-        Some(command)
+        Ok(Some(command))
     }
 
     /// The settings with which the service would start. `None` if the role is not installed.
@@ -80,11 +86,11 @@ impl Installed {
 
 /// The data directory of the installed service, unless that is the default or is set in config.yaml.
 pub fn installed_data_dir() -> Result<Option<PathBuf>> {
-    Ok(data_dir_of(&installed_arguments()?.unwrap_or_default()))
+    Ok(data_dir_of(&installed_arguments(false)?.unwrap_or_default()))
 }
 
 /// The arguments of the one installed service. `None` if there is none, or one of each role.
-pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
+pub(crate) fn installed_arguments(is_data_dir_given: bool) -> Result<Option<Vec<String>>> {
     let mut roles = Vec::new();
     for role in ROLES {
         if units::read_installed(role)?.is_some() || openrc::has_script(Path::new("/"), role) {
@@ -93,10 +99,11 @@ pub(crate) fn installed_arguments() -> Result<Option<Vec<String>>> {
     }
 
     let [role] = roles.as_slice() else { return Ok(None) };
-    match Installed::read(Path::new("/"), role) {
+    let installed = Installed::read(Path::new("/"), role);
+    match installed.and_then(|installed| installed.command_with_locations(is_data_dir_given)) {
         // Only root can read the service's variables, or its data.
         Err(error) if config_file::is_forbidden(&error) => Ok(None),
-        installed => Ok(installed?.command_with_locations()),
+        command => command,
     }
 }
 

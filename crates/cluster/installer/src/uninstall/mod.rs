@@ -69,7 +69,7 @@ struct Installation {
 
 impl InstallationFlags {
     fn locate(&self) -> Result<Installation> {
-        self.complete(&installed::installed_arguments()?.unwrap_or_default())
+        self.complete(&installed::installed_arguments(self.data_dir.is_some())?.unwrap_or_default())
     }
 
     /// Takes what is not given from the arguments of the installed service, unless that has another data directory.

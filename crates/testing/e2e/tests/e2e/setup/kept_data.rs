@@ -123,6 +123,19 @@ fn an_uninstall_finds_the_data_directory_wherever_the_service_has_it_from() {
         server.run(&format!("{variables} skiff install server --disable-agent {flags}"));
         server.run("test -d /var/lib/other/server; skiff uninstall --delete-data; test ! -e /var/lib/other");
     }
+
+    // A file that cannot be read does not stand for the default directory.
+    server.add_binary();
+    server.run("skiff install server --disable-agent --config /etc/own.yaml; mkdir -p /var/lib/skiff /etc/own.yaml.d");
+    server.run("echo 'a: [' >/etc/own.yaml.d/broken.yaml");
+    assert_shows(
+        &server.try_run("skiff stop").expect_err("its directory is unknown"),
+        "pass --data-dir…broken.yaml",
+    );
+
+    // A drop-in that would stop the next start is not in the way of other commands.
+    server.run("mv /etc/own.yaml.d/broken.yaml /etc/own.yaml.d/override.conf");
+    server.run("skiff uninstall --delete-data; test ! -e /var/lib/other");
 }
 
 #[test]

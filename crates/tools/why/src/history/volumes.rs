@@ -61,12 +61,11 @@ pub async fn find_unrecorded(
         .iter()
         .flat_map(|nodes| nodes["items"].array_or_empty())
         .filter_map(|node| Some(Report::of(&serde_json::from_value(node["metadata"].clone()).ok()?).volumes));
-    let marked_at = last_state["metadata"]["deletionTimestamp"].str_or_empty().parse().ok();
+
+    // A node's clock may be wrong, so it cannot tell which of them went with the namespace.
     let candidates: Vec<_> = reports
         .flatten()
-        .filter(|kept| {
-            kept.namespace_uid == meta::uid(last_state) && !kept.is_copy && kept.deleted >= marked_at
-        })
+        .filter(|kept| kept.namespace_uid == meta::uid(last_state) && !kept.is_copy)
         .collect();
 
     let mut unrecorded = Vec::new();

@@ -370,9 +370,9 @@ fn a_deleted_namespace_comes_back_with_objects_that_work() {
             .contains("applies to a namespace")
     );
 
-    // A node keeps the files of a PVC whose deletion the history has lost.
+    // A node keeps the files of a PVC whose deletion the history has lost, and its clock is behind.
     let kept = format!(
-        r#"{{"volume":"pvc-1","namespace":"shop","namespaceUid":"{uid}","claim":"lost","deleted":"2999-01-01T00:00:00Z"}}"#
+        r#"{{"volume":"pvc-1","namespace":"shop","namespaceUid":"{uid}","claim":"lost","deleted":"2000-01-01T00:00:00Z"}}"#
     );
     cluster.apply(&format!(
         r#"{{apiVersion: v1, kind: Node, metadata: {{name: another,

@@ -7,6 +7,7 @@ pub mod relay;
 pub mod reservation;
 pub mod retry;
 pub mod round_robin;
+pub mod sever;
 pub mod stream;
 pub mod tcp;
 pub mod tls;

@@ -3,7 +3,8 @@
 //! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
 //! which is kept in a `directory`, in `s3` and `in_repository` of the volumes' backups; `restore` reads it back. `sealing` decides
 //! what may leave the machine, `unsealed` finds what left it before, and `retention` removes only what has the cluster's `identity`.
-//! A server's `record` gives that, and its settings, to the commands. All of these block, and run on a thread of their own.
+//! A server's `record` gives that, and its settings, to the commands, and its `removals` outlast a restore.
+//! All of these block, and run on a thread of their own.
 
 #[macro_use]
 extern crate printing;
@@ -19,6 +20,7 @@ mod listing;
 mod passphrases;
 pub mod quota;
 mod record;
+mod removals;
 pub mod repair;
 pub mod repository;
 mod restore;
@@ -34,6 +36,7 @@ mod unsealed;
 
 pub use flags::{ScheduleFlags, parse_schedule, read_passphrase};
 pub use in_repository::{RepositorySnapshot, RepositorySnapshots};
+pub use removals::RemovalsFile;
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
 pub use support::{create_directory, revision_after_recovery, sync_directory};

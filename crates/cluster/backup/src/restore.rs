@@ -25,7 +25,7 @@ use crate::support::{
     as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
     revision_after_recovery, sync_directory,
 };
-use crate::{record, space};
+use crate::{record, removals, space};
 
 /// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
 const STATE_DIRECTORIES: [&str; 4] = ["db", "etcd", "history", "rotation"];
@@ -84,6 +84,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
 
     lock.create()?;
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
+    let suspends_users = removals::mark_gap(data_dir, header.cluster.as_deref())?;
     let replaced_dir = dated_path(&server_dir, REPLACED, &clock);
     let had_member =
         server_dir.join("etcd/member.json").is_present() || reader.files.contains_key("tls/etcd/ca.pem");
@@ -106,13 +107,23 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     if replaced_dir.is_present() {
         print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
+    print_next_steps(had_member && is_embedded, suspends_users);
+    Ok(())
+}
+
+fn print_next_steps(needs_new_etcd: bool, suspends_users: bool) {
     print_line("start the server with the flags that it had, at the address that its nodes use");
-    if had_member && is_embedded {
+    if needs_new_etcd {
         print_line(
             "for managed etcd, start it with --cluster-init and without --server, then join the other servers anew",
         );
     }
-    Ok(())
+    if suspends_users {
+        print_line(
+            "this machine may not know who was removed since the snapshot, so users' certificates are suspended: see \
+             `skiff user list`, and `skiff user resume` those who still belong. Delete the Nodes again that were deleted since",
+        );
+    }
 }
 
 /// The files that a restore replaces, and the names of those that cannot be read.

@@ -155,7 +155,7 @@ pub const KINDS: &[Kind] = {
             Rebuilt,
             Json,
             "server/cluster-settings.json server/node-addresses.json server/etcd/config.json server/etcd/sources.json \
-             server/rotation/*.json server/snapshot-settings.json",
+             server/rotation/*.json server/snapshot-settings.json server/removals.json",
         ),
         server(
             Rebuilt,
@@ -169,7 +169,7 @@ pub const KINDS: &[Kind] = {
             Rebuilt,
             ByOwner,
             "skiff-data.json server/cred/kubeconfig-mode server/restore-incomplete server/etcd/was-reset server/etcd/copy/** \
-             server/programs/download/** server/volume-work/** server/damaged/**",
+             server/removals-incomplete server/programs/download/** server/volume-work/** server/damaged/**",
         ),
         server(
             Users,

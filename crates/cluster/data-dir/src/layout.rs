@@ -13,6 +13,10 @@ pub const SERVICE_ACCOUNT_KEY: &str = "server/tls/service-account.key";
 pub const EMBEDDED_STORE: &str = "server/db";
 /// The token that nodes join with.
 pub const NODE_TOKEN: &str = "server/node-token";
+/// A server's own copy of which users and Nodes were removed.
+pub const REMOVALS: &str = "server/removals.json";
+/// Exists between a restore that may have lost removals and the next start.
+pub const REMOVALS_GAP: &str = "server/removals-incomplete";
 /// Records which kind of store the directory was last used with.
 pub const STORE_KIND_MARKER: &str = "server/datastore";
 /// Exists while a restore from a snapshot or an import is incomplete.

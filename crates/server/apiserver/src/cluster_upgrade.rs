@@ -1,8 +1,7 @@
 //! `/v1-skiff/upgrade/`: the requests of `skiff upgrade --cluster`. Those below `agents/NODE/` go through that node's tunnel,
 //! and all others to a hook of the embedding program.
 //!
-//! They run a program as root on every machine. Roles often grant all non-resource URLs, so they also require every verb on
-//! every resource.
+//! They run a program as root on every machine, and so need an administrator.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -19,7 +18,7 @@ use serde_json::Value;
 
 use crate::egress::Routes;
 use crate::response::encode;
-use crate::types::{Body, Gate, RequestBody, RequestInfo, UserInfo};
+use crate::types::{Body, Gate, RequestBody, UserInfo};
 use crate::{authz, decode};
 
 /// The prefix of the paths.
@@ -41,15 +40,7 @@ pub(crate) async fn serve(
     parts: Parts,
     body: RequestBody,
 ) -> Result<Response<Body>, ApiError> {
-    let everything = RequestInfo {
-        verb: "*".to_owned(),
-        api_group: "*".to_owned(),
-        api_version: "*".to_owned(),
-        resource: "*".to_owned(),
-        is_resource: true,
-        ..RequestInfo::default()
-    };
-    authz::require(gate, user, &everything).await?;
+    authz::require_administrator(gate, user).await?;
     if parts.method != Method::POST {
         return Err(ApiError::method_not_allowed());
     }

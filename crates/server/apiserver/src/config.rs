@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use api_machinery::range::Range;
 
+use crate::access::AccessConfig;
 use crate::aggregation::ProxyClient;
 use crate::authn::front_proxy::RequestHeader;
 use crate::cluster_upgrade::UpgradeHandler;
@@ -94,6 +95,8 @@ pub struct Config {
     pub join: Option<Arc<dyn JoinHandler>>,
     /// Serves `skiff upgrade --cluster`.
     pub cluster_upgrade: Option<Arc<dyn UpgradeHandler>>,
+    /// Lets this server end the certificates of users and nodes.
+    pub access: Option<AccessConfig>,
     /// The authentication settings that are published for aggregated servers.
     pub authentication: Authentication,
     /// Replaces them while the server runs.
@@ -175,6 +178,7 @@ impl Default for Config {
             dump: None,
             join: None,
             cluster_upgrade: None,
+            access: None,
             authentication: Authentication::default(),
             authentication_updates: None,
             encryption: None,

@@ -8,6 +8,9 @@ pub enum StartError {
     /// The store could not be read.
     #[error("failed to load the watch cache from the store")]
     Store(#[from] StoreError),
+    /// The removals of users and nodes could not be read or applied.
+    #[error("failed to load which certificates are revoked: {0:#}")]
+    Access(anyhow::Error),
     /// The audit log could not be opened.
     #[error("{0}")]
     Audit(String),

@@ -155,6 +155,10 @@ impl Gate for ClusterGate {
         self.admission.settings.webhook_stand_in.as_deref()
     }
 
+    fn pod_security_defaults(&self) -> pki::access::PodSecurityDefaults {
+        self.admission.settings.pod_security_defaults()
+    }
+
     fn limited_resources(&self) -> &[LimitedResource] {
         &self.admission.settings.limited_resources
     }

@@ -4,15 +4,16 @@
 //! The modules form layers. Imports point from later layers to earlier ones, and a stage receives only the parts that it uses.
 //!
 //! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, `history`,
-//!    `telemetry`, `webhook_stand_in`, the byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
+//!    `server_leases`, `telemetry`, `webhook_stand_in`, the byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
 //! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
 //!    `foreign`, and `loopback`.
 //! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `turns`, `reviews` and the plugins in
 //!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `dns_egress`, `admission_chain`.
-//! 4. The registry: `allocation`, `registry`.
+//! 4. The registry: `access`, `allocation`, `registry`.
 //! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `aggregation`, `non_resource`, called in order by `request`.
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
+pub mod access;
 mod admission;
 mod admission_chain;
 mod aggregation;
@@ -59,6 +60,7 @@ mod response;
 mod reviews;
 pub mod serve;
 mod server;
+mod server_leases;
 mod storage;
 pub mod storage_keys;
 mod telemetry;

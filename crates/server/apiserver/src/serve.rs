@@ -18,6 +18,8 @@ use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::server::conn::{http1, http2};
 use hyper::service::Service;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use pki::access::Standing;
+use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -27,8 +29,9 @@ use tokio_util::task::TaskTracker;
 use transport::cork::Corked;
 use transport::fair::{ConnectionHandle, FairConnectionLimit, raise_open_file_limit};
 use transport::reservation::Listener;
+use transport::sever::{Severable, Severer};
 
-use crate::authn::PeerCertificate;
+use crate::authn::{EndedCertificate, PeerCertificate};
 use crate::config::{Config, Serving};
 use crate::handshakes::HandshakeQueue;
 use crate::server::ApiServer;
@@ -211,15 +214,25 @@ impl Connection {
         if local {
             peer.insert(LocalConnection);
         }
+
+        let (stream, severer) = Severable::new(stream);
+        let mut ended = None;
         if let Some(client) = &client {
-            self.count_for_user(client);
+            match Box::pin(self.admit(client, severer)).await {
+                Ok(standing) => ended = EndedCertificate::of(standing),
+                // A 401 would tell a node that it was deleted, which is not certain.
+                Err(error) => {
+                    return tracing::debug!(%error, %address, "cannot tell whether a certificate is revoked");
+                }
+            }
             // Only HTTP/1 has upgrades.
             if !http2 {
                 peer.insert(client.trust_check());
             }
         }
 
-        let handler = Handler { server: self.server.clone(), peer, client, connection: self.handle.clone() };
+        let handler =
+            Handler { server: self.server.clone(), peer, client, ended, connection: self.handle.clone() };
         let shutdown = self.shutdown.clone();
         if http2 {
             let connection = self.http2().serve_connection(TokioIo::new(Corked::new(stream)), handler);
@@ -238,16 +251,30 @@ impl Connection {
         }
     }
 
-    /// Counts the connection against the share of its certificate's user, if that is trusted.
-    fn count_for_user(&self, client: &Peer) {
+    /// Finds the standing of the client's certificate. If it is trusted and valid, the connection counts against its user's share.
+    async fn admit(&self, client: &Peer, severer: Severer) -> anyhow::Result<Standing> {
+        let Some(certificate) = client.certificate() else { return Ok(Standing::Valid) };
+        let access = self.server.access();
         let now = self.server.clock().now();
         let mut proofs = http::Extensions::new();
         client.add_proofs(&mut proofs, now);
-        if let Some(PeerCertificate(certificate)) = proofs.get()
-            && let Ok(user) = certificate.user(now)
-        {
-            self.handle.authenticate(&user.name);
+        let is_trusted = proofs.get::<PeerCertificate>().is_some() && certificate.user(now).is_ok();
+
+        if is_trusted {
+            access.confirm_refusal(certificate).await?;
         }
+        // Also one that is not trusted, since time or a new CA may change that while the connection is open.
+        let standing = access.track(certificate, severer);
+        if !is_trusted || standing != Standing::Valid {
+            return Ok(standing);
+        }
+
+        self.handle.authenticate(certificate.name());
+        if access.is_unlisted(certificate) {
+            let (access, certificate) = (access.clone(), certificate.clone());
+            self.streams.spawn_isolated(async move { access.record_used(&certificate).await });
+        }
+        Ok(standing)
     }
 
     async fn handshake(&self, stream: TcpStream) -> Result<TlsStream<TcpStream>, BoxError> {
@@ -289,6 +316,7 @@ struct Handler {
     /// What holds for all requests of the connection.
     peer: http::Extensions,
     client: Option<Peer>,
+    ended: Option<EndedCertificate>,
     connection: ConnectionHandle,
 }
 
@@ -302,6 +330,11 @@ impl Service<Request<Incoming>> for Handler {
         parts.extensions.extend(self.peer.clone());
         if let Some(client) = &self.client {
             client.add_proofs(&mut parts.extensions, self.server.clock().now());
+        }
+        if let Some(ended) = &self.ended
+            && parts.extensions.remove::<PeerCertificate>().is_some()
+        {
+            parts.extensions.insert(ended.clone());
         }
         if !self.connection.is_authenticated() {
             parts.extensions.insert(self.connection.clone());

@@ -15,6 +15,7 @@ use store::Store;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::access::Access;
 use crate::admission_chain::AdmissionChain;
 use crate::aggregation::{self, ApiServiceIndex, BackendClient};
 use crate::allocation::{self, ServiceAllocator};
@@ -98,6 +99,7 @@ impl ApiServer {
 
         let gate = gate(cache.clone());
         let registry = build_registry(&config, store, cache, gate, routes, clock, entropy);
+        Box::pin(registry.access.load()).await.map_err(StartError::Access)?;
         let handler = Arc::new(build_handler(&config, telemetry, Arc::new(registry), Arc::new(kubelets)));
         handler.enable_aggregated_webhooks();
 
@@ -114,6 +116,7 @@ impl ApiServer {
 
         // Bootstrapping writes through the whole server, so the watch cache must follow the store first.
         lifecycle.tasks.spawn_boxed(cache.clone().follow(lifecycle.shutdown.clone()));
+        lifecycle.spawn_until_shutdown(registry.access.clone().follow(cache.access_changes()));
         lifecycle.spawn_until_shutdown(registry.memory.outbox.clone().evict_stalled());
         if let Some(history) = registry.history.clone() {
             lifecycle.spawn_until_shutdown(history.run(backend.store.clone()));
@@ -208,6 +211,11 @@ impl ApiServer {
         self.handler.registry.memory.outbox.connect()
     }
 
+    /// Which certificates count.
+    pub(crate) fn access(&self) -> &Arc<Access> {
+        &self.handler.registry.access
+    }
+
     /// Whether the server has started and is not stopping.
     pub fn is_ready(&self) -> bool {
         self.handler.lifecycle.is_ready()
@@ -264,6 +272,8 @@ fn build_registry(
     clock: Clock,
     entropy: Entropy,
 ) -> Registry {
+    let shared_as = config.shared_store.then(|| SocketAddr::new(config.advertise_address, config.port));
+    let access = Arc::new(Access::new(store.clone(), clock.clone(), config.access.clone(), shared_as));
     let backend = Arc::new(StorageBackend::new(store));
     let converter = Arc::new(Converter::new(routes.clone(), entropy.clone()));
     let dynamic =
@@ -291,6 +301,7 @@ fn build_registry(
         cache,
         converter,
         admission,
+        access,
         allocator,
         gate,
         quota_locks: Default::default(),

@@ -4,6 +4,8 @@ use api_machinery::resource::Resource;
 
 /// The key prefix of all objects.
 pub const REGISTRY: &str = "/registry/";
+/// The records of which certificates count.
+pub(crate) const ACCESS: &str = "/skiff/access/";
 
 /// The key prefix of a resource, with a trailing slash. Upstream omits its own groups and uses some legacy names.
 pub fn prefix_of(group: &str, plural: &str) -> String {

@@ -123,6 +123,11 @@ impl Peer {
         }
     }
 
+    /// `None` if the leaf is malformed.
+    pub(crate) fn certificate(&self) -> Option<&Arc<ClientCertificate>> {
+        self.certificate.as_ref()
+    }
+
     pub(crate) fn trust_check(&self) -> TrustCheck {
         let chain = self.chain.clone();
         let tls = self.tls.clone();

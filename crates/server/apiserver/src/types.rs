@@ -373,6 +373,11 @@ pub trait Gate: Send + Sync {
         None
     }
 
+    /// What Pod Security does in a namespace without a level of its own.
+    fn pod_security_defaults(&self) -> pki::access::PodSecurityDefaults {
+        pki::access::PodSecurityDefaults::default()
+    }
+
     /// What may be consumed only in namespaces with a quota for it.
     fn limited_resources(&self) -> &[LimitedResource] {
         &[]

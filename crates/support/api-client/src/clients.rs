@@ -177,8 +177,20 @@ fn certificate_user(certificate: &CertificateDer<'_>) -> Option<UserInfo> {
         username: Some(subject.common_name),
         uid: subject.uid,
         groups: Some(groups),
-        extra: None,
+        extra: Some([(CREDENTIAL_ID_KEY.to_owned(), vec![credential_id(certificate)])].into()),
     })
+}
+
+/// The `extra` key that identifies the credential that was used.
+pub const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
+/// What precedes the SHA-256 in the credential ID of a certificate.
+pub const CERTIFICATE_ID_PREFIX: &str = "X509SHA256=";
+
+/// Upstream's ID of a certificate. In a SubjectAccessReview, it lets the API server refuse one that is revoked.
+pub fn credential_id(certificate: &CertificateDer<'_>) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
+    let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!("{CERTIFICATE_ID_PREFIX}{hex}")
 }
 
 /// Adds `system:authenticated` to a user's groups. Like upstream's `AuthenticatedGroupAdder`, it skips the anonymous user and

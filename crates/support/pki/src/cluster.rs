@@ -26,6 +26,8 @@ use crate::kubeconfig;
 use crate::rotation::{Trust, certificates};
 use crate::users::ClusterAuthority;
 
+/// The user of the admin kubeconfig.
+pub(crate) const ADMIN: &str = "kubernetes-admin";
 /// The API server's user name towards kubelets. It is in no group and has no permissions on the API.
 pub const KUBELET_CLIENT: &str = "kube-apiserver-kubelet-client";
 /// The common name of the API server's front proxy client certificate.
@@ -99,7 +101,7 @@ impl Client {
 
     fn spec(self, node: &str) -> CertificateSpec {
         let (name, group) = match self {
-            Client::Admin => ("kubernetes-admin".to_owned(), Some("system:masters")),
+            Client::Admin => (ADMIN.to_owned(), Some("system:masters")),
             Client::Scheduler => ("system:kube-scheduler".to_owned(), None),
             Client::ControllerManager => ("system:kube-controller-manager".to_owned(), None),
             Client::CloudControllerManager => ("system:cloud-controller-manager".to_owned(), None),

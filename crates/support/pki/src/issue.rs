@@ -312,7 +312,13 @@ impl CertificateIssuer<'_> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let issuer = Issuer::from_ca_cert_der(&authority.credential.certificate, &authority.credential.key)?;
         let certificate = params.signed_by(&key, &issuer)?;
-        let der = subject::replace(certificate.der(), &spec.name, &spec.groups, &authority.credential.key)?;
+        let der = subject::replace(
+            subject::Signed::Certificate,
+            certificate.der(),
+            &spec.name,
+            &spec.groups,
+            &authority.credential.key,
+        )?;
 
         let credential = Credential { certificate_pem: certificate_pem(&der), certificate: der.into(), key };
         self.unsaved.insert(self.path(file), credential.to_file());

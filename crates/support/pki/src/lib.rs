@@ -2,6 +2,7 @@
 //!
 //! TLS is configured from these by the servers and clients, not here.
 
+pub mod access;
 mod cluster;
 mod error;
 mod etcd;

@@ -1,15 +1,23 @@
-//! Gives a certificate a subject with any number of groups. rcgen keeps only the last value of each attribute.
+//! Gives a certificate or a CSR a subject with any number of groups. rcgen keeps only the last value of each attribute.
 
 use rcgen::{KeyPair, SigningKey};
 use yasna::models::ObjectIdentifier;
 
 const COMMON_NAME: [u64; 4] = [2, 5, 4, 3];
 const ORGANIZATION: [u64; 4] = [2, 5, 4, 10];
-/// The subject follows the version, serial number, algorithm, issuer and validity (RFC 5280, section 4.1).
-const SUBJECT_POSITION: usize = 5;
 
-/// Replaces the subject of a certificate (DER) that `issuer` has signed, and signs it again.
+/// The position of the subject among the signed fields.
+#[derive(Clone, Copy)]
+pub enum Signed {
+    /// It follows the version (RFC 2986, section 4.1).
+    Request = 1,
+    /// It follows the version, serial number, algorithm, issuer and validity (RFC 5280, section 4.1).
+    Certificate = 5,
+}
+
+/// Replaces the subject of a certificate or CSR (DER) that `issuer` has signed, and signs it again.
 pub fn replace(
+    kind: Signed,
     certificate: &[u8],
     name: &str,
     groups: &[String],
@@ -22,7 +30,7 @@ pub fn replace(
     let mut attributes = vec![encode_attribute(&COMMON_NAME, name)];
     attributes.extend(groups.iter().map(|group| encode_attribute(&ORGANIZATION, group)));
     let mut fields = decode_sequence(&contents)?;
-    let subject = fields.get_mut(SUBJECT_POSITION).ok_or(rcgen::Error::CouldNotParseCertificate)?;
+    let subject = fields.get_mut(kind as usize).ok_or(rcgen::Error::CouldNotParseCertificate)?;
     *subject = encode_sequence(&attributes);
 
     let contents = encode_sequence(&fields);

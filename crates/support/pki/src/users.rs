@@ -1,4 +1,4 @@
-//! What a server's `tls` directory gives to users: the CA's certificates, and client certificates. Writes nothing.
+//! Users' client certificates: issued from a server's `tls` directory, or requested from a signer. Writes nothing.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -11,6 +11,7 @@ use jiff::Timestamp;
 use crate::error::PkiError;
 use crate::issue::{Authority, CertificateIssuer, CertificateSpec, Credential, UnsavedFiles, Usage};
 use crate::rotation::{CertificateInfo, Trust};
+use crate::subject::{self, Signed};
 
 /// The CA of an existing cluster.
 #[derive(Debug)]
@@ -77,6 +78,26 @@ impl ClusterAuthority {
         let mut issuer = CertificateIssuer { directory: &self.directory, now, entropy, lifetime, unsaved };
         let credential = issuer.issue("user", &spec, &self.authority)?;
         Ok(UserCertificate { expires: describe(credential.certificate())?.not_after, credential })
+    }
+}
+
+/// A new key and its CSR, in PEM.
+pub struct UserRequest {
+    /// The private key.
+    pub key: String,
+    /// The CSR.
+    pub request: String,
+}
+
+impl UserRequest {
+    /// Generates them for a user with these groups.
+    pub fn generate(user: &str, groups: &[String]) -> Result<UserRequest, PkiError> {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let unnamed = rcgen::CertificateParams::default().serialize_request(&key)?;
+        let request = subject::replace(Signed::Request, unnamed.der(), user, groups, &key)?;
+
+        let request = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", request));
+        Ok(UserRequest { key: key.serialize_pem(), request })
     }
 }
 

@@ -3,6 +3,8 @@
 //! A client is identified by its certificate, or by a TokenReview of its bearer token. Requests are authorized with
 //! SubjectAccessReviews on subresources of this Node. Both results are cached. The API server's own certificate may do
 //! everything, because the API server has already authorized the request.
+//!
+//! The review of a certificate that is revoked is denied, so it is repeated while a person stays connected with one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +14,10 @@ use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
 use offload::Mutex;
+use pki::access::is_person;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use transport::sever::Severer;
 
 use super::ErrorResponse;
 
@@ -21,6 +25,8 @@ use super::ErrorResponse;
 const AUTHENTICATED_TTL: Duration = Duration::from_secs(120);
 const ALLOWED_TTL: Duration = Duration::from_secs(300);
 const DENIED_TTL: Duration = Duration::from_secs(30);
+/// How long the permission of a person's certificate is cached, since the API server may revoke that.
+const REVOCABLE_TTL: Duration = Duration::from_secs(2);
 const MAX_CACHE_ENTRIES: usize = 1024;
 const REVIEW_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -31,6 +37,19 @@ pub(crate) struct Authorizer {
     trusted: Vec<String>,
     token_reviews: TtlCache<Option<UserInfo>>,
     access_reviews: TtlCache<bool>,
+}
+
+/// What a request needs: the verb on any one of the Node's subresources.
+#[derive(Clone, Copy)]
+pub(crate) struct Permission {
+    verb: &'static str,
+    subresources: &'static [&'static str],
+}
+
+impl Permission {
+    pub fn of(method: &Method, path: &[&str]) -> Permission {
+        Permission { verb: api_verb(method), subresources: subresources(path) }
+    }
 }
 
 struct TtlCache<T>(Mutex<BTreeMap<String, (Instant, T)>>);
@@ -77,10 +96,41 @@ impl Authorizer {
             return Ok(());
         }
 
-        let verb = api_verb(method);
-        let subresources = subresources(path);
+        let is_revocable = certificate_user.is_some_and(|user| self.is_revocable(user));
+        let ttl = if is_revocable { REVOCABLE_TTL } else { ALLOWED_TTL };
+        self.authorize(&user, Permission::of(method, path), ttl).await
+    }
+
+    /// Whether the user of a certificate can be removed.
+    pub fn is_revocable(&self, certificate_user: &UserInfo) -> bool {
+        certificate_user.username.as_ref().is_some_and(|name| is_person(name) && !self.trusted.contains(name))
+    }
+
+    /// Severs a connection, and with it any shell or log stream, once its certificate is not confirmed to have the permission.
+    pub async fn supervise(&self, user: &UserInfo, permission: Permission, connection: &Severer) {
+        loop {
+            tokio::time::sleep(REVOCABLE_TTL).await;
+            if !connection.is_open() {
+                return;
+            }
+            if let Err((_, reason)) = self.authorize(user, permission, REVOCABLE_TTL).await {
+                tracing::info!(reason, "closing a connection whose certificate is no longer authorized");
+                return connection.sever();
+            }
+        }
+    }
+
+    /// `ttl` is how long it is cached that the user has the permission.
+    async fn authorize(
+        &self,
+        user: &UserInfo,
+        permission: Permission,
+        ttl: Duration,
+    ) -> Result<(), ErrorResponse> {
+        let Permission { verb, subresources } = permission;
+        let name = user.username.as_deref().unwrap_or_default();
         for subresource in subresources {
-            match self.review_access(&user, verb, subresource).await {
+            match self.review_access(user, verb, subresource, ttl).await {
                 Ok(true) => return Ok(()),
                 Ok(false) => {}
                 Err(error) => {
@@ -128,7 +178,13 @@ impl Authorizer {
         user.ok_or_else(unauthorized)
     }
 
-    async fn review_access(&self, user: &UserInfo, verb: &str, subresource: &str) -> anyhow::Result<bool> {
+    async fn review_access(
+        &self,
+        user: &UserInfo,
+        verb: &str,
+        subresource: &str,
+        ttl: Duration,
+    ) -> anyhow::Result<bool> {
         let user_text = serde_json::to_string(user)?;
         let key = format!("{verb} {subresource} {user_text}");
         if let Some(cached) = self.access_reviews.get(&key) {
@@ -148,7 +204,7 @@ impl Authorizer {
                 .await;
         let allowed = review.map_err(|_| crate::api::RequestError::TimedOut)??;
 
-        self.access_reviews.put(key, allowed, if allowed { ALLOWED_TTL } else { DENIED_TTL });
+        self.access_reviews.put(key, allowed, if allowed { ttl } else { DENIED_TTL });
         Ok(allowed)
     }
 }

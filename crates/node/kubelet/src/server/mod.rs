@@ -30,7 +30,7 @@ use http_connection::{Body, Handler};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::Pod;
-use offload::PathExt;
+use offload::{Mutex, PathExt};
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -38,10 +38,11 @@ use tokio_rustls::TlsAcceptor;
 use traces::{Span, TraceContext, Tracer};
 use transport::fair::{ConnectionHandle, FairConnectionLimit};
 use transport::reservation::Listener;
+use transport::sever::{Severable, Severer};
 use transport::tls::TlsOptions;
 use trust::ClientChain;
 
-use self::access::Authorizer;
+use self::access::{Authorizer, Permission};
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
@@ -182,6 +183,24 @@ pub(crate) async fn serve(listener: Listener, acceptor: Reloading<Acceptor>, ser
     }
 }
 
+/// What the requests of a connection share.
+struct Connection {
+    handle: ConnectionHandle,
+    /// Taken by the first authorized request with a certificate that can be revoked.
+    unsupervised: Mutex<Option<Severer>>,
+}
+
+impl Connection {
+    fn supervise(&self, server: &ServerState, user: &UserInfo, permission: Permission) {
+        let Some(severer) = self.unsupervised.lock().take() else { return };
+        let (access, user) = (server.access.clone(), user.clone());
+        let supervising = async move { access.supervise(&user, permission, &severer).await };
+
+        let Context { tasks, shutdown, .. } = &server.context;
+        tasks.spawn_isolated(shutdown.clone().run_until_cancelled_owned(supervising));
+    }
+}
+
 async fn serve_connection(
     stream: TcpStream,
     acceptor: Reloading<Acceptor>,
@@ -196,6 +215,8 @@ async fn serve_connection(
 
     let (_, session) = stream.get_ref();
     let chain = ClientChain::new(session.peer_certificates());
+    let (stream, severer) = Severable::new(stream);
+    let connection = Arc::new(Connection { handle, unsupervised: Mutex::new(Some(severer)) });
     let handler: Handler = Box::new(move |request| {
         let server = server.clone();
         let client = acceptor.get().clients.authenticate(
@@ -203,8 +224,8 @@ async fn serve_connection(
             request.headers(),
             server.context.clock.now(),
         );
-        let handle = handle.clone();
-        Box::pin(async move { handle_request(&server, client.as_ref(), &handle, request).await })
+        let connection = connection.clone();
+        Box::pin(async move { handle_request(&server, client.as_ref(), &connection, request).await })
     });
     http_connection::serve(Box::new(stream), HANDSHAKE_TIMEOUT, handler).await;
 }
@@ -227,7 +248,7 @@ fn text_response(status: StatusCode, message: impl Into<String>) -> Response<Bod
 async fn handle_request(
     server: &ServerState,
     client: Option<&UserInfo>,
-    connection: &ConnectionHandle,
+    connection: &Connection,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let segments = request.uri().path().trim_matches('/').split('/');
@@ -239,7 +260,10 @@ async fn handle_request(
     {
         return text_response(status, message);
     }
-    connection.authenticate(client.and_then(|user| user.username.as_deref()).unwrap_or_default());
+    connection.handle.authenticate(client.and_then(|user| user.username.as_deref()).unwrap_or_default());
+    if let Some(user) = client.filter(|user| server.access.is_revocable(user)) {
+        connection.supervise(server, user, Permission::of(request.method(), &path));
+    }
 
     let span = sample_request(server, &request);
     let response = traces::with_current(span.clone(), route_request(server, &path, request)).await;

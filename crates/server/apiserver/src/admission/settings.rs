@@ -169,6 +169,11 @@ impl AdmissionSettings {
         self.switched.contains(plugin) == OPTIONAL_PLUGINS.contains(&plugin)
     }
 
+    /// What Pod Security does in a namespace without a level of its own.
+    pub(crate) fn pod_security_defaults(&self) -> pki::access::PodSecurityDefaults {
+        self.pod_security.describe(self.runs("PodSecurity"))
+    }
+
     fn read(&mut self, path: &Path) -> Result<()> {
         let text = read_text(path)?;
         let file: AdmissionConfiguration = yaml::from_str(&text)?;

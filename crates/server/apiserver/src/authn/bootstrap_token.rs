@@ -11,7 +11,7 @@ use serde_json::Value;
 use small_code::StableSort;
 
 use super::{AUTHENTICATED, Authenticator, constant_time_eq};
-use crate::types::UserInfo;
+use crate::types::{Lookup, UserInfo};
 
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
@@ -81,6 +81,20 @@ fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> an
     groups.push(AUTHENTICATED.to_owned());
 
     Ok(UserInfo { name: format!("system:bootstrap:{id}"), groups, ..UserInfo::default() })
+}
+
+/// The IDs of the tokens with which a node can join now.
+pub async fn usable_token_ids(lookup: &dyn Lookup, now: Timestamp) -> Result<Vec<String>, ApiError> {
+    let mut ids = Vec::new();
+    // An unreadable Secret authenticates nobody.
+    for stored in lookup.scan("", "secrets", Some("kube-system"), TYPE).await?.flatten() {
+        let id = meta::name(&stored).strip_prefix("bootstrap-token-").unwrap_or_default();
+        let secret = data_entry(&stored, "token-secret");
+        if parse(&format!("{id}.{secret}")).is_some() && validate_secret(&stored, id, &secret, now).is_ok() {
+            ids.push(id.to_owned());
+        }
+    }
+    Ok(ids)
 }
 
 /// Empty if the entry is missing or is not text.

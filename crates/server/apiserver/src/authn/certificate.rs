@@ -6,15 +6,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::clients::add_authenticated_group;
+use api_client::clients::{CERTIFICATE_ID_PREFIX, CREDENTIAL_ID_KEY, add_authenticated_group};
 use api_client::subject::Subject;
-use api_machinery::status::ApiError;
+use api_machinery::status::{ApiError, Cause, Reason};
 use jiff::Timestamp;
+use pki::access::{Certificate, REVOKED_CAUSE, Standing};
 use pki::certificate_time;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use super::CREDENTIAL_ID_KEY;
 use crate::metrics::CERTIFICATE_EXPIRATION;
 use crate::types::UserInfo;
 
@@ -25,6 +25,7 @@ pub struct ClientCertificate {
     user: UserInfo,
     not_before: Timestamp,
     not_after: Timestamp,
+    facts: Certificate,
 }
 
 impl ClientCertificate {
@@ -35,14 +36,15 @@ impl ClientCertificate {
             Subject::read(certificate.subject()).ok()?;
         add_authenticated_group(&name, &mut groups);
 
-        let digest = ring::digest::digest(&ring::digest::SHA256, der);
-        let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
-        let extra = [(CREDENTIAL_ID_KEY.to_owned(), vec![format!("X509SHA256={hex}")])];
+        let facts = Certificate::of(der)?;
+        let extra =
+            [(CREDENTIAL_ID_KEY.to_owned(), vec![format!("{CERTIFICATE_ID_PREFIX}{}", facts.sha256)])];
         let validity = certificate.validity();
         Some(ClientCertificate {
             user: UserInfo { name, uid: uid.unwrap_or_default(), groups, extra: extra.into() },
             not_before: certificate_time(validity.not_before),
             not_after: certificate_time(validity.not_after),
+            facts,
         })
     }
 
@@ -56,6 +58,11 @@ impl ClientCertificate {
 
     pub(crate) fn name(&self) -> &str {
         &self.user.name
+    }
+
+    /// What an access record lists of it.
+    pub(crate) fn facts(&self) -> &Certificate {
+        &self.facts
     }
 
     /// The end of the validity period.
@@ -74,6 +81,28 @@ pub fn expiry(der: &CertificateDer<'_>) -> Option<Timestamp> {
 /// an extension of the request.
 #[derive(Clone, Debug)]
 pub struct PeerCertificate(pub Arc<ClientCertificate>);
+
+/// The response to a trusted certificate that no longer counts. Set by the listener only, in place of [`PeerCertificate`].
+#[derive(Clone, Debug)]
+pub(crate) struct EndedCertificate(pub ApiError);
+
+impl EndedCertificate {
+    /// `None` if it is valid.
+    pub(crate) fn of(standing: Standing) -> Option<EndedCertificate> {
+        let unauthorized = |message| ApiError::new(Reason::Unauthorized, message);
+        let error = match standing {
+            Standing::Valid => return None,
+            Standing::Revoked => {
+                unauthorized("the client certificate is revoked: its user was removed, or its Node deleted")
+                    .with_cause(Cause { reason: REVOKED_CAUSE.to_owned(), ..Cause::default() })
+            }
+            Standing::Suspended => unauthorized(
+                "the client certificate is suspended since the cluster was restored; an administrator can run `skiff user resume`",
+            ),
+        };
+        Some(EndedCertificate(error))
+    }
+}
 
 /// Verifies the connection's certificate again, for a request that turns into a stream. Set by the listener only.
 #[derive(Clone)]

@@ -24,8 +24,9 @@ use tokio::time::Instant;
 
 use self::bearer::TokenOrigin;
 pub use self::bearer::{review_token, user_value};
-pub(crate) use self::certificate::TrustCheck;
+pub(crate) use self::bootstrap_token::usable_token_ids;
 pub use self::certificate::{ClientCertificate, PeerCertificate, expiry as certificate_ends};
+pub(crate) use self::certificate::{EndedCertificate, TrustCheck};
 use self::front_proxy::FrontProxy;
 use self::legacy_token::UsedSecrets;
 pub use self::service_account::account_user;
@@ -132,6 +133,9 @@ impl Authenticator {
             return Ok(user);
         }
 
+        if let Some(EndedCertificate(error)) = request.extensions.get() {
+            return Err(error.clone());
+        }
         if let Some(PeerCertificate(certificate)) = request.extensions.get() {
             let user = certificate.user(self.clock.now())?;
             if !user.name.is_empty() {
@@ -160,9 +164,6 @@ impl Authenticator {
         Ok(user)
     }
 }
-
-/// The `extra` key that identifies the credential that was used.
-const CREDENTIAL_ID_KEY: &str = "authentication.kubernetes.io/credential-id";
 
 /// Compares two secrets in constant time.
 fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {

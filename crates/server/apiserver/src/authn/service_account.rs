@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use api_client::clients::CREDENTIAL_ID_KEY;
 use api_machinery::meta;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use super::{AUTHENTICATED, Authenticator, CREDENTIAL_ID_KEY, TokenFailure, legacy_token, metrics};
+use super::{AUTHENTICATED, Authenticator, TokenFailure, legacy_token, metrics};
 use crate::telemetry;
 use crate::tokens::{Claims, LEEWAY_SECONDS, Reference};
 use crate::types::UserInfo;

@@ -36,6 +36,19 @@ pub async fn require(gate: &dyn Gate, user: &UserInfo, info: &RequestInfo) -> Re
     outcome
 }
 
+/// Requires every verb on every resource. Skiff's own endpoints need it, because roles often grant all non-resource URLs.
+pub async fn require_administrator(gate: &dyn Gate, user: &UserInfo) -> Result<(), ApiError> {
+    let everything = RequestInfo {
+        verb: "*".to_owned(),
+        api_group: "*".to_owned(),
+        api_version: "*".to_owned(),
+        resource: "*".to_owned(),
+        is_resource: true,
+        ..RequestInfo::default()
+    };
+    require(gate, user, &everything).await
+}
+
 /// `pods "x" is forbidden: User "y" cannot get resource "pods" in API group "" in the namespace "z"`.
 pub fn forbidden(user: &UserInfo, info: &RequestInfo, reason: &str) -> ApiError {
     let mut why = format!("User {:?} cannot {}", user.name, info.verb);

@@ -16,7 +16,7 @@ use api_machinery::field::aggregate;
 use api_machinery::status::ApiError;
 use auth::authz::{Attributes, Authorizers, Mode, WebhookDecision};
 
-pub use self::enforce::{forbidden, require};
+pub use self::enforce::{forbidden, require, require_administrator};
 use self::node::NodeAuthorizer;
 use self::rbac::Rbac;
 use self::rules::Rule;

@@ -21,6 +21,11 @@ use crate::types::{Lookup, RequestInfo, UserInfo};
 
 pub const NODES_GROUP: &str = "system:nodes";
 const PREFIX: &str = "system:node:";
+
+/// The user name of a node's kubelet.
+pub fn user_of_node(node: &str) -> String {
+    format!("{PREFIX}{node}")
+}
 /// The Secrets of a CSI PersistentVolume that the kubelet reads.
 const NODE_SECRET_FIELDS: [&str; 3] = ["nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
 pub const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use crate::bootstrap::{Bootstrap, ensure, kubernetes_endpoints, resolve_kind};
 use crate::error::StartError;
 use crate::loopback::{json_request, merge_patch};
+use crate::server_leases::{IDENTITY, IDENTITY_LABEL, PORT_ANNOTATION, ServerLease, parse_lease};
 use crate::watch::{ResourceCache, Selection};
 
 /// A server that has not renewed its Lease for this long is considered gone.
@@ -27,11 +28,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a stopping server tries to delete its Lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases";
-/// The label of API server Leases, as upstream.
-const IDENTITY_LABEL: &str = "apiserver.kubernetes.io/identity";
-const IDENTITY: &str = "kube-apiserver";
-/// The annotation that holds the server's port.
-const PORT_ANNOTATION: &str = "skiff.dev/port";
 /// Tells the Helm controller that this server checks who writes HelmCharts. It waits until all do.
 const HELM_ADMISSION_ANNOTATION: &str = "skiff.dev/helm-admission";
 const DEFAULT_PORT: u16 = 6443;
@@ -43,14 +39,6 @@ struct ObservedLease {
     revision: String,
     /// When this server first saw this revision.
     since: Instant,
-}
-
-/// What the Lease of an API server says.
-#[derive(Debug, PartialEq, Eq)]
-struct ServerLease {
-    name: String,
-    address: SocketAddr,
-    revision: String,
 }
 
 /// The observed servers, by Lease name.
@@ -345,24 +333,6 @@ fn lease_name(address: IpAddr) -> String {
             format!("apiserver-{}", parts.join("-"))
         }
     }
-}
-
-/// Name, address and revision of a server's Lease; `None` for other Leases.
-///
-/// Stored data: a Lease may lack the port.
-fn parse_lease(lease: &Value, own_port: u16) -> Option<ServerLease> {
-    if lease["metadata"]["labels"][IDENTITY_LABEL] != IDENTITY {
-        return None;
-    }
-
-    let port = lease["metadata"]["annotations"][PORT_ANNOTATION].as_str().and_then(|port| port.parse().ok());
-    let port = port.filter(|port| *port > 0).unwrap_or(own_port);
-    let address = SocketAddr::new(lease["spec"]["holderIdentity"].as_str()?.parse().ok()?, port);
-    Some(ServerLease {
-        name: meta::name(lease).to_owned(),
-        address,
-        revision: meta::resource_version(lease).to_owned(),
-    })
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::last_known::LastFailure;
 use super::sections::KnownSections;
+use crate::access::Access;
 use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
@@ -31,6 +32,7 @@ pub struct Registry {
     pub cache: Arc<Cache>,
     pub converter: Arc<Converter>,
     pub admission: Arc<AdmissionChain>,
+    pub access: Arc<Access>,
     pub allocator: Arc<ServiceAllocator>,
     /// For reviews, tokens, and the second authorization that some writes need.
     pub gate: Arc<dyn Gate>,

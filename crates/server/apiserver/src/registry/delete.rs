@@ -45,6 +45,8 @@ pub async fn delete(
         deleted => deleted?,
     };
 
+    warnings.extend(registry.access.rejoin_warning(&*registry.cache, &call.stored, &call.info.name).await?);
+
     if is_removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])
             .map_err(ApiError::internal)?;
@@ -172,7 +174,8 @@ async fn try_delete(
 
     let (allocations, txn) = if is_removed {
         let released = allocation::plan_removal(&registry.allocator, call, &old).await?;
-        (released, storage::delete_txn(&store_key, stored.revision))
+        let txn = storage::delete_txn(&store_key, stored.revision);
+        (released, registry.access.with_revocation(txn, &call.stored, meta::name(&old))?)
     } else {
         (Default::default(), storage::replace_txn(&store_key, stored.revision, bytes.clone()))
     };

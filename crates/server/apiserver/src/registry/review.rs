@@ -41,6 +41,9 @@ pub async fn review(
     registry.admission.validate(&admission, Some(&mut object), warnings).await?;
 
     registry.gate.review(&call.user, &call.resource, &call.namespace, &mut object).await?;
+    if matches!(&*call.resource.kind, "SubjectAccessReview" | "LocalSubjectAccessReview") {
+        registry.access.deny_if_ended(&mut object);
+    }
     // These two return a new object that has only the status.
     match &*call.resource.kind {
         "SelfSubjectReview" => {

@@ -34,7 +34,9 @@ pub async fn delete(
     authz::require(&*registry.gate, &call.user, &info).await?;
 
     if !options.dry_run {
-        if registry.backend.commit(storage::delete_txn(&key, object.revision)).await? == Committed::Conflict {
+        let txn = storage::delete_txn(&key, object.revision);
+        let txn = registry.access.with_revocation(txn, &call.stored, &call.info.name)?;
+        if registry.backend.commit(txn).await? == Committed::Conflict {
             let (group, plural) = call.group_and_plural();
             return Err(ApiError::stale(group, plural, &call.info.name));
         }

@@ -629,10 +629,15 @@ impl Update<'_> {
         let is_removed = super::delete::is_ready_for_removal(&new);
         let (allocations, txn) = if is_removed {
             let released = allocation::plan_removal(&registry.allocator, call, old).await?;
-            (released, storage::delete_txn(&store_key, stored.revision))
+            let txn = storage::delete_txn(&store_key, stored.revision);
+            (released, registry.access.with_revocation(txn, &call.stored, meta::name(old))?)
         } else {
             (allocations, storage::replace_txn(&store_key, stored.revision, bytes.clone()))
         };
+
+        if let Some(issued) = registry.access.issued_by_update(&new, old) {
+            Box::pin(registry.access.record_signed(issued)).await?;
+        }
 
         let is_recorded =
             changes::is_recorded(registry, call) && (is_removed || changes::is_notable(call, &new, old));

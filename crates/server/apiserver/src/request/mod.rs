@@ -10,6 +10,7 @@ mod path;
 mod renewals;
 mod route;
 mod timeout;
+mod users;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use http::header::{ACCEPT, CONNECTION, HeaderValue, UPGRADE};
 use http::request::Parts;
 use http::{Request, Response, StatusCode};
 use http_body_util::BodyExt;
+use pki::access::USERS_PATH;
 use tokio::time::Instant;
 
 pub use self::flow::FlowStage;
@@ -204,6 +206,14 @@ impl RequestHandler {
             state.flow.forward();
             let routes = &self.tunnels.routes;
             return Box::pin(cluster_upgrade::serve(handler, &*self.gate, routes, &user, parts, body)).await;
+        }
+
+        if !parsed.info.is_resource
+            && parts.uri.path().starts_with(USERS_PATH)
+            && self.registry.access.is_managed()
+        {
+            state.flow.forward();
+            return Box::pin(users::serve(&self.registry, &user, &query, parts, body)).await;
         }
 
         if let Some(remote) = remote {

@@ -30,7 +30,7 @@ use crate::catalog::Catalog;
 use crate::crd::{CRD_PREFIX, Crd};
 use crate::name_index::{NameIndex, is_same};
 use crate::storage::store_error;
-use crate::storage_keys::{REGISTRY, prefix_of, prefix_splits};
+use crate::storage_keys::{ACCESS, REGISTRY, prefix_of, prefix_splits};
 
 /// How long a read waits for the cache to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -85,6 +85,7 @@ pub struct Cache {
     custom: RwLock<Resources>,
     catalog: RwLock<Arc<Catalog>>,
     revision: watch::Sender<u64>,
+    access_changes: watch::Sender<()>,
     /// Packs the values that the store does not share.
     packer: Mutex<Packer>,
     pub(super) recent: Mutex<VecDeque<Arc<Value>>>,
@@ -123,6 +124,7 @@ impl Cache {
             custom: RwLock::default(),
             catalog: RwLock::new(Arc::new(catalog)),
             revision: watch::Sender::new(0),
+            access_changes: watch::Sender::new(()),
             packer: Mutex::default(),
             recent: Mutex::default(),
             retention,
@@ -187,6 +189,11 @@ impl Cache {
     /// The revision that every resource's cache has reached.
     pub fn revision(&self) -> u64 {
         *self.revision.borrow()
+    }
+
+    /// Tells of writes to the access records. A watch of their own would wake at every write to the store.
+    pub(crate) fn access_changes(&self) -> watch::Receiver<()> {
+        self.access_changes.subscribe()
     }
 
     /// How many objects each resource has.
@@ -503,6 +510,8 @@ impl Cache {
                         }
                         None => cache.delete(key, event.revision),
                     }
+                } else if event.key.starts_with(ACCESS) {
+                    self.access_changes.send_replace(());
                 }
             }
 
@@ -545,6 +554,7 @@ impl Cache {
         }
 
         self.revision.send_replace(revision);
+        self.access_changes.send_replace(());
     }
 }
 

@@ -1,6 +1,7 @@
 //! The cluster's Pod Security defaults and exemptions, from a `PodSecurityConfiguration`.
 
 use api_machinery::value_ext::ValueExt;
+use pki::access::PodSecurityDefaults;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -43,6 +44,14 @@ impl PodSecuritySettings {
             warn: Standard::or_default(defaults.warn, defaults.warn_version),
         };
         Self { defaults, exemptions }
+    }
+
+    pub fn describe(&self, is_enabled: bool) -> PodSecurityDefaults {
+        PodSecurityDefaults {
+            is_enabled,
+            is_enforcing: self.defaults.enforce.level >= Level::Baseline,
+            exempt_namespaces: self.exemptions.namespaces.clone().unwrap_or_default(),
+        }
     }
 
     pub(super) fn exempts_namespace(&self, name: &str) -> bool {

@@ -1,0 +1,129 @@
+//! `/v1-skiff/users`: the requests of `skiff user` and `skiff kubeconfig`. The user's name is in the query, so that the audit log
+//! has it.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use api_machinery::status::ApiError;
+use http::request::Parts;
+use http::{Method, Response};
+use pki::access::{Report, USERS_PATH, is_person};
+use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
+use serde_json::{Value, json};
+use store::Revision;
+use tokio::time::Instant;
+
+use crate::authn::ClientCertificate;
+use crate::call::negotiate::Accept;
+use crate::call::query::Query;
+use crate::registry::Registry;
+use crate::response::encode;
+use crate::storage::store_error;
+use crate::types::{Body, RequestBody, UserInfo};
+use crate::{authz, decode, server_leases};
+
+const MAX_CERTIFICATE_BYTES: usize = 128 << 10;
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a removal waits for the other servers. The Lease of one that is down expires within this.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+pub async fn serve(
+    registry: &Registry,
+    user: &UserInfo,
+    query: &Query,
+    parts: Parts,
+    body: RequestBody,
+) -> Result<Response<Body>, ApiError> {
+    authz::require_administrator(&*registry.gate, user).await?;
+    if query.get("dryRun").is_some() {
+        return Err(ApiError::bad_request("this endpoint does not support dryRun"));
+    }
+
+    let operation = parts.uri.path().strip_prefix(USERS_PATH).unwrap_or_default();
+    let result = match (&parts.method, operation) {
+        (&Method::GET, "") => report(registry).await?,
+        (&Method::POST, "/remove") => remove(registry, user, parse_name(query)?).await?,
+        (&Method::POST, "/resume") => {
+            registry.access.resume(parse_name(query)?).await.map_err(store_error)?;
+            json!({})
+        }
+        (&Method::POST, "/certificates") => {
+            let reading = decode::read(&parts.headers, body, MAX_CERTIFICATE_BYTES);
+            let body = tokio::time::timeout(BODY_TIMEOUT, reading).await;
+            let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
+            record(registry, &body.bytes).await?
+        }
+        (_, "" | "/remove" | "/resume" | "/certificates") => return Err(ApiError::method_not_allowed()),
+        _ => return Err(ApiError::no_such_path()),
+    };
+    encode::value_response(&result, Accept::PLAIN)
+}
+
+fn parse_name(query: &Query) -> Result<&str, ApiError> {
+    let name = query.get("name").unwrap_or_default();
+    if is_person(name) {
+        return Ok(name);
+    }
+    Err(ApiError::bad_request(format!(
+        "{name:?} is not the name of a person. Delete a Node to end its certificates; those of the servers, their components \
+         and their admin kubeconfig end only with `skiff certificate rotate-ca`"
+    )))
+}
+
+async fn sync(registry: &Registry) -> Result<(), ApiError> {
+    registry.access.sync().await.map_err(|error| ApiError::internal(format_args!("{error:#}")))
+}
+
+async fn report(registry: &Registry) -> Result<Value, ApiError> {
+    registry.access.read_all().await.map_err(store_error)?;
+    let (users, suspension) = registry.access.people();
+    let report = Report { users, suspension, pod_security: registry.gate.pod_security_defaults() };
+    serde_json::to_value(report).map_err(ApiError::internal)
+}
+
+async fn record(registry: &Registry, pem: &[u8]) -> Result<Value, ApiError> {
+    let der = CertificateDer::from_pem_slice(pem).ok();
+    let certificate = der.as_ref().and_then(ClientCertificate::read);
+    let certificate =
+        certificate.ok_or_else(|| ApiError::bad_request("the body must be a certificate in PEM"))?;
+
+    registry.access.record_issued(&certificate).await.map_err(store_error)?;
+    Ok(json!({}))
+}
+
+/// Responds with the servers that have not confirmed the removal.
+async fn remove(registry: &Registry, user: &UserInfo, name: &str) -> Result<Value, ApiError> {
+    if user.name == name {
+        return Err(ApiError::bad_request(
+            "you cannot remove yourself; use another administrator's kubeconfig",
+        ));
+    }
+
+    let revision = registry.access.remove(name).await.map_err(store_error)?;
+    tracing::info!(user = name, by = user.name, "revoked a user's certificates");
+    sync(registry).await?;
+
+    let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
+    loop {
+        let unconfirmed = servers_behind(registry, revision).await?;
+        if unconfirmed.is_empty() || Instant::now() >= deadline {
+            return Ok(json!({"unconfirmed": unconfirmed}));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn servers_behind(registry: &Registry, revision: Revision) -> Result<Vec<SocketAddr>, ApiError> {
+    let mut behind = Vec::new();
+    // The Leases in an embedded store are left from a snapshot.
+    let Some(own) = registry.access.shared_as() else { return Ok(behind) };
+
+    for server in server_leases::announced(&*registry.cache, own.port()).await? {
+        if !registry.access.has_applied(server, revision).await.map_err(store_error)? {
+            behind.push(server);
+        }
+    }
+    Ok(behind)
+}

@@ -176,7 +176,20 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("bench", &["apiserver", "api-client", "hollow-node", "host", "kube-proxy", "pki", "pod-rules", "store"]),
+    (
+        "bench",
+        &[
+            "api-machinery",
+            "apiserver",
+            "api-client",
+            "hollow-node",
+            "host",
+            "kube-proxy",
+            "pki",
+            "pod-rules",
+            "store",
+        ],
+    ),
     (
         "envtest",
         &[

@@ -27,6 +27,7 @@ use crate::certificates::{self, CertificatePair, CertificateRotator, Purpose, Va
 use crate::discovery;
 use crate::failover::KnownServers;
 use crate::local_address::Servers;
+use crate::revocation::{self, NodeDeleted, Response};
 use crate::server_token::ServerToken;
 use crate::session::{AGENT_TOKEN, Session};
 use crate::skew::{self, Skew};
@@ -36,6 +37,8 @@ use crate::token::JoinToken;
 pub const PKI_DIR: &str = "agent/pki";
 /// The kubelet's client certificate and key.
 const CLIENT: &str = "kubelet-client.pem";
+const NETWORK: &str = "network.pem";
+const SERVING: &str = "kubelet-serving.pem";
 const AUTHORITY: &str = "ca.crt";
 
 /// Flags for joining a cluster.
@@ -173,7 +176,7 @@ pub async fn join(
         |identity, component| connect(server, authority.as_bytes(), &known_servers, identity, component);
     let client = connect_as(identity.clone(), Component::Kubelet)?;
 
-    let network_path = directory.join("network.pem");
+    let network_path = directory.join(NETWORK);
     let Some(network_pair) = network_certificate(&client, &name, &network_path, base).await? else {
         return Ok(None);
     };
@@ -182,7 +185,7 @@ pub async fn join(
     let used_servers = Servers::new(server, known_servers.failover.clone())?;
     let servers = known_servers.start(base.context(network.clone()));
 
-    let serving_path = directory.join("kubelet-serving.pem");
+    let serving_path = directory.join(SERVING);
     let serving = serving_identity(&serving_path)?;
     let context = base.context(client.clone());
     let follower = AuthorityFollower {
@@ -272,23 +275,56 @@ async fn load_or_bootstrap_credentials(
         Some((pair, _)) => certificate_problem(pair, &node.name, base),
         None => Some(NOT_JOINED.to_owned()),
     };
-    let Some(problem) = problem else { return Ok(stored) };
+    let Some(problem) = problem else {
+        if !is_revoked(server, node, base).await? {
+            return Ok(stored);
+        }
+        let token = flags.token().context(NodeDeleted)?.ok_or(NodeDeleted)?;
+        tracing::warn!(
+            "this machine's Node was deleted, which revoked its certificates; joining again with the token"
+        );
+        return join_with_token(server, token, node, false, base).await.context(NodeDeleted);
+    };
 
     // Without a token, the reason for needing one is the error.
     let token = flags.token()?.context(problem)?;
-    let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
     let has_joined_before = match stored {
         Some((pair, _)) => !is_valid(&pair, base),
         // The start has set one of the two aside as damaged.
         None => path.is_present() || authority_path.is_present(),
     };
+    join_with_token(server, token, node, has_joined_before, base).await
+}
+
+/// Whether a server says so of the stored certificate. A node must be able to start while no server responds.
+async fn is_revoked(server: &str, node: &LocalNode, base: &BaseContext) -> Result<bool> {
+    let client = node_client(server, &node.data_dir)?;
+    Ok(base.shutdown.run_until_cancelled(revocation::probe(&client)).await == Some(Response::Revoked))
+}
+
+/// Obtains and stores a new client certificate and the CA. `None` if shutdown comes first.
+async fn join_with_token(
+    server: &str,
+    token: AgentToken,
+    node: &LocalNode,
+    has_joined_before: bool,
+    base: &BaseContext,
+) -> Result<Option<(CertificatePair, String)>> {
+    let Some(token) = token.resolve(server, base).await? else { return Ok(None) };
     let Some((pair, authority)) = bootstrap(server, &token, &node.name, has_joined_before, base).await?
     else {
         return Ok(None);
     };
 
-    pki::write_if_changed(&authority_path, &authority)?;
-    pair.write(&path)?;
+    // It may be revoked too, and nothing would show that once the client certificate is replaced.
+    let directory = node.data_dir.join(PKI_DIR);
+    let network = directory.join(NETWORK);
+    if network.is_present() {
+        offload::fs::remove_file(&network).with_context(|| format!("cannot remove {}", network.display()))?;
+    }
+
+    pki::write_if_changed(&directory.join(AUTHORITY), &authority)?;
+    pair.write(&directory.join(CLIENT))?;
     Ok(Some((pair, authority)))
 }
 

@@ -198,7 +198,7 @@ fn build_csr(key: &KeyPair, node: &str, purpose: &Purpose) -> Result<Certificate
 }
 
 /// Watches a CSR until it is signed or refused.
-async fn wait_for_certificate(
+pub(crate) async fn wait_for_certificate(
     api: &Api<CertificateSigningRequest>,
     mut csr: CertificateSigningRequest,
 ) -> Result<String> {

@@ -22,6 +22,7 @@ use small_code::CollectBTree;
 
 use crate::discovery::decode_base64_text;
 use crate::server_token::TokenKey;
+use crate::table::format_table;
 use crate::token::{JoinToken, split_bootstrap_token};
 
 const ALPHABET: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
@@ -165,18 +166,7 @@ fn token_secret(token: &str, expiration: Option<Timestamp>, description: &str) -
 fn format_token_table(tokens: &[Secret]) -> String {
     let mut rows = vec![["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
     rows.extend(tokens.iter().map(token_row));
-
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
-    let id_width = width(0);
-    let expires_width = width(1);
-    let usages_width = width(2);
-
-    let mut table = String::new();
-    for [id, expires, usages, description] in &rows {
-        table +=
-            &format!("{id:id_width$}   {expires:expires_width$}   {usages:usages_width$}   {description}\n");
-    }
-    table
+    format_table(&rows)
 }
 
 fn token_row(token: &Secret) -> [String; 4] {

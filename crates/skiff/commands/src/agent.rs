@@ -14,6 +14,7 @@ use host::nft::NftProgram;
 use installer::cluster_upgrade::machine::LocalMachine;
 use join::agent::LocalNode;
 use join::failover::LocalClients;
+use join::revocation::NodeDeleted;
 use kube_proxy::options::ProxySettings;
 use kube_proxy::plan::Ranges;
 use kube_proxy::status::ProxyHealth;
@@ -33,8 +34,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::flags::{AgentFlags, NodeFlags};
-use crate::load_balancers;
 use crate::tasks::supervise;
+use crate::{deleted_node, load_balancers};
 
 const KUBELET_PORT: u16 = 10250;
 
@@ -50,19 +51,30 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
     flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
 
-    let base = BaseContext::new(&shutdown);
+    let running = shutdown.child_token();
+    let base = BaseContext::new(&running);
     let tasks = &base.tasks;
-    let Some(credentials) = obtain_credentials(&mut flags, &mut adoption, &base).await? else {
-        return Ok(());
-    };
+    let credentials = obtain_credentials(&mut flags, &mut adoption, &base).await;
+    if credentials.as_ref().is_err_and(anyhow::Error::is::<NodeDeleted>) {
+        deleted_node::stop_pods(&flags.node.data_dir).await;
+    }
+    let Some(credentials) = credentials? else { return Ok(()) };
     lock.create()?;
     crate::host_changes::prepare_next_start(&flags.node, "agent");
 
     let components = start_components(&flags, adoption, credentials, &base).await?;
-    let outcome = supervise(components, &shutdown).await;
+    let outcome = supervise(components, &running).await;
     tasks.close();
     tasks.wait().await;
-    outcome
+    if !outcome.as_ref().is_err_and(anyhow::Error::is::<NodeDeleted>) {
+        return outcome;
+    }
+
+    // The process stays: after an exit its service would start it again, and a stored token would undo the deletion.
+    deleted_node::stop_pods(&flags.node.data_dir).await;
+    tracing::error!("{NodeDeleted}");
+    shutdown.cancelled().await;
+    Ok(())
 }
 
 async fn start_components(
@@ -91,6 +103,7 @@ async fn start_components(
     let dns = dns_config(node, &kubelet);
     let kubelet_context = base.context(credentials.kubelet);
     let proxy_context = base.context(credentials.proxy);
+    components.spawn_boxed(deleted_node::watch(kubelet_context.clone(), flags.join.server.is_some()));
     if flags.join.server.is_some() {
         components.spawn_boxed(adoption.follow(kubelet_context.clone()));
         let registration = node.registration.clone();

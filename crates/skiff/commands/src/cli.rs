@@ -119,6 +119,9 @@ pub enum Command {
     Agent(AgentFlags),
     /// Create, list and delete bootstrap tokens
     Token(TokenFlags),
+    /// Give people access, list it, and end it
+    #[command(alias = "users")]
+    User(Box<crate::users::UserFlags>),
     /// Print a kubeconfig for a user
     Kubeconfig(join::kubeconfig_command::KubeconfigFlags),
     /// Check and rotate certificates, CAs and the service account key

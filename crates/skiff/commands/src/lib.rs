@@ -12,6 +12,7 @@ mod component_args;
 mod components;
 mod control_plane_vip;
 mod damaged_files;
+mod deleted_node;
 #[cfg(test)]
 mod field_names;
 #[cfg(test)]
@@ -45,6 +46,7 @@ mod stored_version;
 mod tasks;
 mod thread_floor;
 mod upgrade;
+mod users;
 mod validation;
 mod volumes;
 mod why;
@@ -116,6 +118,7 @@ pub fn main() -> ExitCode {
             | Command::Service(_)
             | Command::Tool(_)
             | Command::Upgrade(_)
+            | Command::User(_)
             | Command::Volume(_)
             | Command::Why(_)
     );
@@ -254,6 +257,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
             .await
             .context("interrupted; nothing was written")?,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
+        Command::User(flags) => users::run(*flags).await,
         Command::Kubeconfig(flags) => join::kubeconfig_command::run(flags).await,
         Command::Token(flags) => join::token_command::run(flags).await,
         Command::Envtest(flags) => envtest::command::run(flags, shutdown).await,

@@ -472,6 +472,7 @@ impl ServerConfig {
         let mut config = self.config.clone();
         config.dump = Some(Arc::new(backup::StoreDump::new(datastore)));
         config.cluster_upgrade = Some(crate::upgrade::handler(flags, &config, datastore)?);
+        config.access = Some(crate::users::access_config(flags, &certificates.pki)?);
         config.explain = Some(Arc::new(Explainer));
         let mut memory = host::memory::limit();
         if flags.datastore.origin == datastore::Origin::Managed {

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 use api_client::connect;
 use api_client::identity::Identity;
 use api_client::kubeconfig::Endpoint;
+use api_machinery::clock::Clock;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 use rustls_pki_types::PrivateKeyDer;
 use rustls_pki_types::pem::PemObject as _;
@@ -45,6 +46,8 @@ impl NodeCredentials {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, format!("system:node:{node}"));
         params.distinguished_name.push(DnType::OrganizationName, "system:nodes");
+        // The deletion of an earlier run's Nodes has revoked all that began before it.
+        params.not_before = std::time::SystemTime::from(Clock::system().now()).into();
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
 
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;

@@ -77,7 +77,7 @@ const LASTING_PROBLEMS: [LastingProblem; 8] = [
     LastingProblem {
         problem: problem::NODE_DELETED,
         what: "it was deleted, but its kubelet still runs",
-        fix: "To register it again, restart Skiff on that machine. To retire the machine, run there: skiff uninstall",
+        fix: "To register it again, restart Skiff on that machine; an agent needs a valid token. To retire the machine, run there: skiff uninstall",
     },
 ];
 

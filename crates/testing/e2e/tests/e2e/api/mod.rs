@@ -16,4 +16,5 @@ pub mod linearizability;
 pub mod operators;
 pub mod streams;
 pub mod tunnel;
+pub mod users;
 mod versions;

@@ -41,6 +41,11 @@ impl<'a> Neighbour<'a> {
         self.program = program.to_owned();
     }
 
+    /// Its address.
+    pub fn address(&self) -> &str {
+        self.address
+    }
+
     /// Its data directory.
     pub fn data(&self) -> PathBuf {
         self.cluster.state().join(self.name)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::Node;
 use offload::PathExt;
 
+use crate::api::users;
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files, until};
 use crate::harness::neighbour::Neighbour;
 
@@ -139,6 +140,7 @@ fn a_server_converts_two_join_and_agents_outlast_the_first() {
         });
     }
 
+    a_removal_reaches_every_server(&cluster, &two);
     agents_fail_over(&cluster, &two, &worker);
     members_are_removed(&cluster, &two, &three);
 }
@@ -210,6 +212,17 @@ fn failed_joins_change_nothing(cluster: &Cluster, two: &Neighbour<'_>) {
     assert!(error.contains("disk on fire"), "{error}");
     assert_eq!(members(cluster, &cluster.data()), ["skiff-node"]);
     cluster.kubectl("create configmap after-failed-joins");
+}
+
+/// `two` has the user's watch, and the first server removes her.
+fn a_removal_reaches_every_server(cluster: &Cluster, two: &Neighbour<'_>) {
+    let user = |arguments: &str| users::user_command(cluster, arguments).expect(arguments);
+    user(&format!("add ann -n shop --role view --server https://{}:6443 >ann", two.address()));
+    let watch = users::Session::start(cluster, "ann", "get serviceaccounts --watch", "default");
+
+    user("remove ann");
+    watch.wait_for_end();
+    users::assert_refused(cluster, "ann", "revoked");
 }
 
 fn agents_fail_over(cluster: &Cluster, two: &Neighbour<'_>, worker: &Neighbour<'_>) {

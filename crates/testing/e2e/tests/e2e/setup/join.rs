@@ -249,3 +249,59 @@ fn an_agent_of_a_reinstalled_server_names_the_way_to_join_again() {
     start_agent();
     wait_for_node();
 }
+
+#[test]
+fn a_deleted_node_is_shut_out_and_returns_only_with_a_token() {
+    let cluster = Cluster::start("shut-out", Form::Server);
+    let machine = Neighbour::connect(&cluster, NAME, SECOND);
+    let log = || std::fs::read_to_string(cluster.state().join(format!("{NAME}-agent.log"))).expect("a log");
+    let node_token = format!("--token-file {}/server/node-token", cluster.data().display());
+    start(&machine, &node_token);
+    cluster.api().wait_until_ready::<Node>(NAME);
+    let run_pod = |name: &str| {
+        let overrides =
+            format!(r#"'{{"spec": {{"nodeName": "{NAME}", "terminationGracePeriodSeconds": 1}}}}'"#);
+        cluster.kubectl(&format!(
+            "run {name} --image=skiff.local/busybox:1.35 --overrides={overrides} -- sleep 5003"
+        ));
+        cluster.api().wait_until_ready::<Pod>(name);
+    };
+    run_pod("before");
+
+    let stolen = cluster.state().join("stolen");
+    cluster.inside(&format!("cp -r {}/agent/pki {}", machine.data().display(), stolen.display()));
+    let status_with = |file: &str| {
+        let (ca, stolen) = (cluster.authority(), stolen.display());
+        let curl = format!("curl -s -o /dev/null -w '%{{http_code}}' --cacert {}", ca.display());
+        cluster.inside(&format!("{curl} --cert {stolen}/{file} https://{NODE}:6443/api/v1/services"))
+    };
+    let statuses = || ["kubelet-client.pem", "network.pem"].map(status_with);
+    assert_eq!(statuses(), ["200", "200"]);
+
+    cluster.kubectl(&format!("delete node {NAME} --dry-run=server"));
+    assert_eq!(statuses(), ["200", "200"]);
+    let output = cluster.kubectl(&format!("delete node {NAME} 2>&1"));
+    let tokens = token(&cluster, "list");
+    let id = tokens.lines().nth(1).and_then(|line| line.split(' ').next()).expect("the node token");
+    assert!(output.contains("can join again") && output.contains(id), "{output}");
+    until(10, "its certificates are refused", || statuses() == ["401", "401"]);
+    until(30, "its log says why", || log().contains("joins again only with a token"));
+
+    // Without a token it stays out, and stops what it can no longer be told to stop.
+    machine.inside("pkill -9 -f '^[^ ]*skiff agent'");
+    let agent = format!(
+        "{} agent --server https://{NODE}:6443 --data-dir {} --node-name {NAME} --node-ip {SECOND} --cgroup-root {}",
+        binary().display(),
+        machine.data().display(),
+        machine.cgroup()
+    );
+    let error = machine.try_inside(&format!("timeout 60 {agent}")).expect_err("it has no token");
+    assert!(error.contains("joins again only with a token"), "{error}");
+    machine.try_inside("pgrep -x sleep -a | grep 5003").expect_err("its pod is stopped");
+
+    machine.switch_off();
+    start(&machine, &node_token);
+    cluster.api().wait_until_ready::<Node>(NAME);
+    run_pod("after");
+    assert_eq!(statuses(), ["401", "401"], "the old certificates stay revoked");
+}

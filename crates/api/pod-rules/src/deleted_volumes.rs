@@ -69,6 +69,9 @@ pub struct DeletedVolume {
     pub pattern_path: Option<String>,
     /// When it was deleted, by the node's clock. That may be wrong, so it is only shown.
     pub deleted: Option<Timestamp>,
+    /// The last revision of its PV, which tells whose access is older than the deletion.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
     /// How much of [`RETENTION`] has passed. It is updated once an hour.
     pub kept_seconds: u64,
     /// What it holds, once that is measured.

@@ -49,6 +49,9 @@ pub struct Request {
     /// For a restore or an undeletion, the UID of a deleted namespace of the same name whose files it may get.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace_uid: Option<String>,
+    /// For an undeletion, the revision since which its user has had access. Admission sets it for all but administrators.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_since: Option<u64>,
     /// Go on although a pod would be lost, or could not start afterwards.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
@@ -80,6 +83,7 @@ impl Request {
             from: None,
             deleted: None,
             namespace_uid: None,
+            access_since: None,
             force: false,
         }
     }

@@ -119,6 +119,11 @@ async fn find(
     let (owner, _) = read_owner(client, claim).await?.context("the PVC was deleted")?;
     let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
     match reply.found.filter(|found| may_have(&found.volume, namespace, &owner.namespace_uid, request)) {
+        Some(found) if request.access_since > Some(found.volume.revision.unwrap_or_default()) => bail!(
+            "volume {} was deleted before the last change of the role binding that gives you access, so only an administrator \
+             can bring it back",
+            found.volume.volume
+        ),
         Some(found) => Ok((found, owner)),
         None => bail!(
             "node {node} keeps no files of volume {} for this namespace. They were purged, or never deleted, or are those of an \

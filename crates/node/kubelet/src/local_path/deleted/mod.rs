@@ -158,6 +158,7 @@ fn describe(volume: &PersistentVolume, is_copy: bool, pattern_path: Option<Strin
         is_host_path: spec.host_path.is_some(),
         is_size_enforced: local_path::is_size_enforced(volume),
         pattern_path,
+        revision: volume.metadata.resource_version.as_deref().and_then(|version| version.parse().ok()),
         ..DeletedVolume::default()
     }
 }

@@ -33,6 +33,7 @@ pub async fn admit(
     // Boxed here and below, so that other writes do not pay for the size of these futures.
     match &*request.resource.plural {
         "secrets" | "configmaps" => Box::pin(helm_releases::mark_author(lookup, authorizer, request)).await,
+        "persistentvolumeclaims" => Box::pin(volumes::mark_undeletion(lookup, authorizer, request)).await,
         "nodes" => Box::pin(nodes::mark_false_server(lookup, authorizer, request)).await,
         _ => Ok(()),
     }

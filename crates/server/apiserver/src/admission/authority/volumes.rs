@@ -2,11 +2,68 @@
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
+use api_machinery::value_ext::ValueExt;
 use pod_rules::volume_record::RECORD;
-use pod_rules::volume_status::{REQUEST, Request};
+use pod_rules::volume_status::{Action, REQUEST, Request};
 
 use super::write::{Authority, Write, permission};
-use crate::types::{Operation, RequestInfo};
+use crate::authz::Authorizer;
+use crate::authz::rbac::{self, SubjectKind};
+use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
+
+/// Writes into a request to undelete a volume since when its user has had access. Like the history, the controller then gives
+/// nobody what was deleted before that.
+pub async fn mark_undeletion(
+    lookup: &dyn Lookup,
+    authorizer: &Authorizer,
+    request: &mut AdmissionRequest<'_>,
+) -> Result<(), ApiError> {
+    let write = Write { lookup, authorizer, request };
+    let [old, new] = write.versions().map(|claim| meta::annotation(claim, REQUEST));
+    // Validation refuses one that does not decode.
+    let Some(Ok(mut order)) = new.map(Request::decode) else { return Ok(()) };
+    if old == new || order.action != Action::Undelete || write.user_has(Authority::Administrator).await? {
+        return Ok(());
+    }
+
+    order.access_since = Some(find_oldest_access(&write).await?);
+    let text = serde_json::to_string(&order).map_err(ApiError::internal)?;
+    if let Some(claim) = request.object.as_deref_mut() {
+        meta::set_annotation(claim, REQUEST, &text);
+    }
+    Ok(())
+}
+
+/// The revision of the oldest binding that lets the user create pods in the namespace. Other authorizers prove no earlier access.
+async fn find_oldest_access(write: &Write<'_, '_>) -> Result<u64, ApiError> {
+    let user = write.request.user;
+    let namespace = &write.request.info.namespace;
+    let create_pods = RequestInfo { namespace: namespace.clone(), ..permission("create", "", "pods") };
+    let is_user = |subject: rbac::BoundSubject| match subject.kind {
+        SubjectKind::User => subject.name == user.name,
+        SubjectKind::Group => user.in_group(&subject.name),
+    };
+
+    let mut oldest = u64::MAX;
+    for (plural, scope) in [("clusterrolebindings", ""), ("rolebindings", namespace.as_str())] {
+        // One that is unreadable grants nothing.
+        let bindings: Vec<_> =
+            write.lookup.scan(rbac::GROUP, plural, Some(scope), "").await?.flatten().collect();
+        for binding in bindings {
+            let subjects = binding.array_field("subjects").iter();
+            if !subjects.filter_map(|subject| rbac::read_subject(subject, scope)).any(is_user) {
+                continue;
+            }
+
+            let (kind, role) = (binding.str_at("/roleRef/kind"), binding.str_at("/roleRef/name"));
+            let rules = write.authorizer.rbac().role_rules(kind, role, scope).await?;
+            if rules.is_some_and(|rules| rules.iter().any(|rule| rule.allows(&create_pods))) {
+                oldest = oldest.min(meta::resource_version(&binding).parse().unwrap_or(u64::MAX));
+            }
+        }
+    }
+    Ok(oldest)
+}
 
 /// Checks a write of a PVC.
 pub async fn validate_claim(write: &Write<'_, '_>) -> Result<(), ApiError> {

@@ -2,6 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
 
+use crate::api::users;
 use crate::harness::machine::{Cluster, Form, binary, until};
 
 /// A server with a user `team` who administers `shop`, and its own kubeconfig.
@@ -126,6 +127,11 @@ fn a_team_gets_its_own_deleted_volume_back_and_never_that_of_an_earlier_namespac
     until(60, "the team sees it", || shop.team("volume list").is_ok_and(|list| list.contains("DELETED PVC")));
     assert_eq!(cluster.inside(&format!("stat -c %a {}/storage/.deleted", cluster.data().display())), "700");
     assert_refused(shop.team("volume purge db"), "only an administrator");
+    users::user_command(cluster, "add newcomer -n shop --role admin >newcomer").expect("added");
+    let newcomer = cluster.state().join("newcomer");
+    until(30, "the newcomer has access", || shop.skiff("volume list", &newcomer).is_ok());
+    assert_refused(shop.skiff("volume undelete db --as taken", &newcomer), "was deleted before");
+    cluster.kubectl("-n shop delete pvc taken --ignore-not-found --timeout=60s");
     shop.team("volume undelete db --as old").expect("brought back");
     shop.create_pod("old");
     assert_eq!(shop.run("old", "cat /data/file"), "rows");

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::api::Object;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::Informer;
 use api_client::{Api, Context};
@@ -21,6 +22,7 @@ use transport::retry::Backoff;
 use crate::gate::{EnforcementStatus, StartGate};
 use crate::kernel::{self, Error, PolicyTable};
 use crate::plan::{self, Plan};
+use crate::pod::PolicyPod;
 use crate::policy::Policy;
 use crate::script::{AddressOwners, TABLE};
 use crate::self_test::SelfTestAccess;
@@ -58,6 +60,8 @@ pub struct Controller {
     monitor: Option<mpsc::Receiver<()>>,
     needs_repair: bool,
     needs_plan: bool,
+    /// Whether the kernel has the marker for a kubelet in another process.
+    is_forbidden: bool,
     plan: Option<(u64, Plan)>,
     peers: Option<PeerInformers>,
     changed: Arc<Notify>,
@@ -84,6 +88,7 @@ impl Controller {
             recorder: Recorder::new(&context, "network-policy", Some(config.node_name.clone())),
             needs_repair: table.owners.is_some(),
             needs_plan: true,
+            is_forbidden: kernel::has_forbidden_marker().await?,
             context,
             config,
             table,
@@ -113,6 +118,7 @@ impl Controller {
         self.plan = None;
         self.table.remove().await?;
         self.monitor = None;
+        self.clear_forbidden().await?;
         self.set_marker(false)
     }
 
@@ -154,8 +160,7 @@ impl Controller {
         // A failed repair must not keep newer rules from being applied.
         let repaired = self.repair().await;
         if !policies.has_synced() {
-            self.check_access().await;
-            return repaired;
+            return self.check_access::<Policy>().await.and(repaired);
         }
 
         // In this order, the list is at least as new as the revision.
@@ -186,6 +191,9 @@ impl Controller {
             let plan = small_code::spawn_blocking(move || plan::plan(&snapshot)).await;
             self.plan = Some((revision, plan.map_err(Error::Plan)?));
             self.needs_plan = false;
+        }
+        if self.plan.is_none() {
+            self.check_access::<PolicyPod>().await?;
         }
 
         self.apply().await.and(repaired)
@@ -218,7 +226,7 @@ impl Controller {
         self.warnings.extend(plan.warnings.iter().map(|(policy, text)| (reference(&**policy), text.clone())));
         self.table.apply(plan, self.config.bridge, bridge_filtering.is_err()).await?;
         self.publish(revision);
-        Ok(())
+        self.clear_forbidden().await
     }
 
     async fn repair(&mut self) -> Result<(), Error> {
@@ -260,23 +268,35 @@ impl Controller {
     }
 
     /// Other distributions do not let nodes read policies. The informer logs all other failures.
-    async fn check_access(&mut self) {
-        let api = Api::<Policy>::all(self.context.client.clone());
+    async fn check_access<K: Object<DynamicType = ()>>(&mut self) -> Result<(), Error> {
+        let api = Api::<K>::all(self.context.client.clone());
         let one = ListParams::default().limit(1);
         let response = tokio::select! {
             response = timeout(ACCESS_TIMEOUT, api.list(&one)) => response,
-            () = self.context.shutdown.cancelled() => return,
+            () = self.context.shutdown.cancelled() => return Ok(()),
         };
 
         if let Ok(Err(kube::Error::Api(status))) = response
             && status.code == 403
         {
             self.warn(format!(
-                "NetworkPolicies cannot be read and are not enforced on this node. Allow it to list and watch \
-                 networkpolicies, pods and namespaces: {}",
+                "NetworkPolicies cannot be enforced, so new pods do not start on this node. Allow it to list and watch \
+                 networkpolicies, pods and namespaces, or pass --disable-network-policy: {}",
                 status.message
             ));
+            // Each time, since the firewall may have been flushed.
+            kernel::set_forbidden_marker(&self.table.nft, true).await?;
+            self.is_forbidden = true;
         }
+        Ok(())
+    }
+
+    async fn clear_forbidden(&mut self) -> Result<(), Error> {
+        if self.is_forbidden {
+            kernel::set_forbidden_marker(&self.table.nft, false).await?;
+            self.is_forbidden = false;
+        }
+        Ok(())
     }
 
     fn warn(&mut self, message: String) {

@@ -12,7 +12,7 @@ use crate::policy::Policy;
 use crate::script::{AddressOwners, TABLE};
 use crate::{kernel, pod};
 
-/// After this time without a response, the cached policies count as current.
+/// After this time without a response, the cached policies count as current for a pod that has run.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a kubelet without a controller in its process reads the table.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -38,6 +38,12 @@ enum PendingCause {
     TableUnreadable(kernel::Error),
     #[error("skiff pod-network has not updated the nftables table {TABLE}")]
     TableOutdated,
+    #[error("skiff pod-network may not read the cluster's policies or pods")]
+    ControllerForbidden,
+    #[error("failed to list NetworkPolicies: {0}")]
+    Unlisted(Box<kube::Error>),
+    #[error("the API server did not list NetworkPolicies in time")]
+    ListTimeout,
     #[error("{message}")]
     ControllerFailed { message: String },
     #[error("waiting for policies and the pod's address from the API server")]
@@ -57,7 +63,7 @@ impl std::fmt::Debug for StartGate {
 }
 
 impl StartGate {
-    /// For a kubelet whose node may run the controller in another process. It is open while there is no table.
+    /// For a kubelet whose node may run the controller in another process. It is open while that has no table.
     pub fn standalone() -> Self {
         Self { controller: None }
     }
@@ -81,17 +87,31 @@ impl StartGate {
         let Some((client, mut status)) = self.controller.clone() else {
             let deadline = Instant::now() + limit;
             let unreadable = |error| RulesPending(PendingCause::TableUnreadable(error));
-            while !covers(&kernel::read_owners().await.map_err(unreadable)?) {
+            loop {
+                let cause = if is_new(pod) && kernel::has_forbidden_marker().await.map_err(unreadable)? {
+                    PendingCause::ControllerForbidden
+                } else if !covers(&kernel::read_owners().await.map_err(unreadable)?) {
+                    PendingCause::TableOutdated
+                } else {
+                    return Ok(());
+                };
                 if Instant::now() >= deadline {
-                    return Err(RulesPending(PendingCause::TableOutdated));
+                    return Err(RulesPending(cause));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
-            return Ok(());
         };
 
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
-        let revision = newest_policy_revision(client, namespace).await;
+        let list_timeout = if is_new(pod) { limit } else { LIST_TIMEOUT };
+        let revision = match newest_policy_revision(client, namespace, list_timeout).await {
+            Ok(revision) => revision,
+            Err(cause) if is_new(pod) => return Err(RulesPending(cause)),
+            Err(error) => {
+                tracing::debug!(namespace, %error, "relying on the last known NetworkPolicy rules");
+                0
+            }
+        };
         let ready = status.wait_for(|status| status.policy_revision >= revision && covers(&status.owners));
         if timeout(limit, ready).await.is_ok_and(|ready| ready.is_ok()) {
             return Ok(());
@@ -105,19 +125,23 @@ impl StartGate {
     }
 }
 
-/// The resourceVersion that the controller must reach: its watch may lag behind the one that delivered the pod.
-async fn newest_policy_revision(client: kube::Client, namespace: &str) -> u64 {
-    let api = Api::<Policy>::namespaced(client, namespace);
-    let error = match timeout(LIST_TIMEOUT, api.list(&ListParams::default())).await {
-        Ok(Ok(list)) => {
-            let versions = list.items.iter().filter_map(|policy| policy.metadata.resource_version.as_ref());
-            return versions.filter_map(|version| version.parse().ok()).max().unwrap_or(0);
-        }
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
+/// Whether a pod must wait while policies cannot be read. Containers must be able to restart while the API server is unreachable,
+/// and static pods to start, so those rely on the last known rules.
+fn is_new(pod: &Pod) -> bool {
+    !pod::has_started(pod) && !pod::is_static(pod)
+}
 
-    // Containers must be able to restart while the API server is unreachable.
-    tracing::debug!(namespace, error, "failed to list NetworkPolicies; relying on the last known rules");
-    0
+/// The resourceVersion that the controller must reach: its watch may lag behind the one that delivered the pod.
+async fn newest_policy_revision(
+    client: kube::Client,
+    namespace: &str,
+    limit: Duration,
+) -> Result<u64, PendingCause> {
+    let api = Api::<Policy>::namespaced(client, namespace);
+    let listed =
+        timeout(limit, api.list(&ListParams::default())).await.map_err(|_| PendingCause::ListTimeout)?;
+    let list = listed.map_err(|error| PendingCause::Unlisted(Box::new(error)))?;
+
+    let versions = list.items.iter().filter_map(|policy| policy.metadata.resource_version.as_ref());
+    Ok(versions.filter_map(|version| version.parse().ok()).max().unwrap_or(0))
 }

@@ -19,6 +19,9 @@ pub const BRIDGE_SYSCTLS: &str = "/proc/sys/net/bridge";
 /// The most bytes read from `nft list`.
 const LISTING_LIMIT: usize = 256 << 20;
 
+/// An empty table that tells a kubelet in another process that the controller may not read what it needs.
+const FORBIDDEN_MARKER: &str = "skiff-network-policy-forbidden";
+
 /// Why rules could not be read or applied.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -61,6 +64,18 @@ async fn nft_list(what: &[&str]) -> Result<Option<String>, Error> {
 /// The pods that the kernel has rules for; `None` without a table.
 pub(crate) async fn read_owners() -> Result<Option<AddressOwners>, Error> {
     Ok(nft_list(&["chain", "inet", TABLE, OWNERS_CHAIN]).await?.as_deref().map(script::parse_owners))
+}
+
+pub(crate) async fn has_forbidden_marker() -> Result<bool, Error> {
+    Ok(nft_list(&["table", "inet", FORBIDDEN_MARKER]).await?.is_some())
+}
+
+pub(crate) async fn set_forbidden_marker(nft: &NftProgram, is_present: bool) -> Result<(), Error> {
+    let mut script = format!("add table inet {FORBIDDEN_MARKER}\n");
+    if !is_present {
+        script += &format!("delete table inet {FORBIDDEN_MARKER}\n");
+    }
+    Ok(nft.apply(&script).await?)
 }
 
 /// Makes bridged packets traverse the IP hooks.

@@ -46,7 +46,7 @@ impl Protocol {
     }
 }
 
-/// A pod's labels, addresses and named ports.
+/// A pod's labels, addresses and named ports. The API server shows nodes no more of a pod than its `reduced_pods` lists.
 #[derive(Clone, Debug, Default)]
 pub struct PolicyPod {
     /// Name, namespace, UID, resourceVersion and labels.
@@ -104,6 +104,17 @@ pub(crate) fn is_host_network(pod: &Pod) -> bool {
     pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true))
 }
 
+pub(crate) fn is_static(pod: &Pod) -> bool {
+    pod.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(MIRROR_ANNOTATION))
+}
+
+/// Whether the pod's status shows that a container has been created.
+pub(crate) fn has_started(pod: &Pod) -> bool {
+    let Some(state) = &pod.status else { return false };
+    let mut containers = state.init_container_statuses.iter().chain(&state.container_statuses).flatten();
+    status::phase(pod) == "Running" || containers.any(|one| one.container_id.is_some())
+}
+
 fn named_ports(pod: &Pod) -> Vec<NamedPort> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let init = spec.init_containers.iter().flatten();
@@ -142,7 +153,6 @@ impl From<&Pod> for PolicyPod {
         }
 
         let addresses = state.pod_ip.iter().chain(state.pod_ips.iter().flatten().map(|entry| &entry.ip));
-        let mut containers = state.init_container_statuses.iter().chain(&state.container_statuses).flatten();
         let sandbox = status::condition(pod, "PodReadyToStartContainers");
         let since = sandbox.and_then(|condition| condition.last_transition_time.as_ref());
 
@@ -151,7 +161,7 @@ impl From<&Pod> for PolicyPod {
             node: status::node_name(pod).to_owned(),
             addresses: one_per_family(addresses),
             named_ports: named_ports(pod),
-            started: status::phase(pod) == "Running" || containers.any(|one| one.container_id.is_some()),
+            started: has_started(pod),
             precedence: AddressPrecedence {
                 has_sandbox: sandbox.is_none_or(|condition| condition.status != "False"),
                 not_deleting: !status::is_deleting(pod),

@@ -64,9 +64,20 @@ impl Site {
 
     /// Whether a pod of this name may start at the server's address.
     async fn start(&self, gate: &StartGate, name: &str, limit: Duration) -> Result<(), String> {
+        self.start_pod(gate, &pod("a", name, self.server.address), limit).await
+    }
+
+    /// The same for the server before its first container.
+    async fn start_new(&self, gate: &StartGate, limit: Duration) -> Result<(), String> {
+        let mut new = pod("a", "server", self.server.address);
+        new["status"]["phase"] = json!("Pending");
+        self.start_pod(gate, &new, limit).await
+    }
+
+    async fn start_pod(&self, gate: &StartGate, pod: &Value, limit: Duration) -> Result<(), String> {
         let gate = gate.clone();
         let address = self.server.address;
-        let pod = Pod::decode(&pod("a", name, address).to_string()).unwrap();
+        let pod = Pod::decode(&pod.to_string()).unwrap();
         let result = self.node.run(async move { gate.wait(&pod, &[address.to_string()], limit).await }).await;
         result.map_err(|error| error.to_string())
     }
@@ -221,13 +232,27 @@ async fn no_packet_passes_while_rules_are_replaced() {
 }
 
 #[tokio::test]
-async fn a_node_that_may_not_read_policies_reports_it_and_runs_pods() {
+async fn a_node_that_cannot_list_policies_starts_no_new_pod() {
     let mut site = Site::new().await;
     site.api.0.send_modify(|state| state.failure = Some(403));
     site.restart().await;
-    site.expect_event("are not enforced on this node").await;
-    site.start(&site.gate, "server", TIMEOUT).await.unwrap();
+    site.expect_event("new pods do not start on this node").await;
+    for gate in [&site.gate, &StartGate::standalone()] {
+        site.start_new(gate, SILENCE).await.unwrap_err();
+        site.start(gate, "server", TIMEOUT).await.expect("a container restarts");
+    }
     assert!(open(&site.client, site.web()).await);
+
+    site.api.0.send_modify(|state| state.failure = None);
+    for gate in [&site.gate, &StartGate::standalone()] {
+        site.start_new(gate, TIMEOUT).await.unwrap();
+    }
+
+    // The cluster may have got its first policy since the last list.
+    site.api.0.send_modify(|state| state.failure = Some(503));
+    let error = site.start_new(&site.gate, TIMEOUT).await.unwrap_err();
+    assert!(error.contains("failed to list NetworkPolicies"), "{error}");
+
     site.api.0.send_modify(|state| state.failure = None);
     site.enforce(&deny_all("server")).await;
     assert!(blocked(&site.client, site.web()).await);

@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 
 use super::protobuf::ProtobufEncoder;
+use super::reduced_pods;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::{self, is_metadata, is_plain};
 use crate::call::ResourceCall;
@@ -30,6 +31,7 @@ pub struct EventRenderer {
     pub sharing: Sharing,
     pub protobuf: Option<Box<ProtobufEncoder>>,
     pub rows: Option<RowWriter>,
+    pub reduces_pods: bool,
     /// Of the tables in a watch, only the first has column definitions.
     pub sent_columns: AtomicBool,
 }
@@ -45,6 +47,8 @@ impl EventRenderer {
     }
 
     fn write(&self, kind: &str, object: &CachedObject, live: bool, out: &mut BytesMut) {
+        let reduced = self.reduces_pods.then(|| reduced_pods::reduce(object));
+        let object = reduced.as_ref().unwrap_or(object);
         if self.is_copy() {
             return self.write_line(kind, object, out);
         }
@@ -120,7 +124,8 @@ impl EventRenderer {
 
     /// The shared encoding of an event, if sharing pays. Other watchers get a `live` event at about the same time.
     fn shared_encoding(&self, kind: &'static str, object: &CachedObject, live: bool) -> Option<Bytes> {
-        let is_worth_sharing = object.size() > MAX_COPIED_BYTES || (live && !self.is_copy());
+        let is_worth_sharing =
+            object.size() > MAX_COPIED_BYTES || (live && (self.reduces_pods || !self.is_copy()));
         if !is_worth_sharing || (self.is_table() && !self.sent_columns.load(Ordering::Relaxed)) {
             return None;
         }

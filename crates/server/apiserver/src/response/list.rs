@@ -18,7 +18,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::Responder;
 use super::chunks::{CHUNK_BYTES, ListEncoder};
 use super::encode::{self, Gzip, Indentation, MIN_COMPRESSED_BYTES};
-use super::{shared, table};
+use super::{reduced_pods, shared, table};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
 use crate::lifecycle::Lifecycle;
@@ -134,7 +134,9 @@ async fn long_list(
         Some(claim) => (claim, None),
         None => {
             let permit = responder.long_lists.acquire(call, tenant)?;
-            let state_bytes = LIST_STATE_BYTES + page.objects.capacity() * size_of::<usize>();
+            // Reduced pods are copies of this list's own.
+            let copied_bytes = if reduced_pods::applies_to(call) { total_bytes } else { 0 };
+            let state_bytes = LIST_STATE_BYTES + page.objects.capacity() * size_of::<usize>() + copied_bytes;
             (responder.memory.open_stream(tenant, state_bytes)?, permit)
         }
     };

@@ -11,6 +11,7 @@ mod events;
 pub mod indent;
 mod list;
 mod protobuf;
+mod reduced_pods;
 mod shared;
 mod table;
 mod warning_limits;
@@ -73,7 +74,11 @@ pub async fn send(
     reply: Reply,
     permit: Permit,
 ) -> Result<Response<Body>, ApiError> {
-    let Reply { code, warnings, freshness, content } = reply;
+    let Reply { code, warnings, freshness, mut content } = reply;
+    if reduced_pods::applies_to(call) {
+        Box::pin(reduced_pods::reduce_content(&mut content)).await;
+    }
+
     let mut response = match content {
         Content::Object(object) => {
             if object.size() > shared::MAX_COPIED_BYTES {
@@ -170,6 +175,7 @@ fn watch_response(
         sharing: responder.encodings.for_call(call),
         protobuf: responder.protobuf(call).map(Box::new),
         rows: table::row_writer(call),
+        reduces_pods: reduced_pods::applies_to(call),
         sent_columns: AtomicBool::new(false),
     });
 

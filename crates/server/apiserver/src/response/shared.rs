@@ -83,7 +83,7 @@ impl SharedEncodings {
         let resource = &call.resource;
         let accept = call.accept;
         let form = format!(
-            "{}/{}/{} {:?} {:?} {:?} {} {:?}",
+            "{}/{}/{} {:?} {:?} {:?} {} {:?} {}",
             resource.group,
             resource.version,
             resource.plural,
@@ -92,6 +92,7 @@ impl SharedEncodings {
             accept.transform,
             accept.meta_version,
             super::table::include_object(call),
+            super::reduced_pods::applies_to(call),
         );
         Sharing { encodings: self.clone(), form: form.into() }
     }

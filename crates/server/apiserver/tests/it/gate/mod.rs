@@ -14,6 +14,7 @@ mod limits;
 mod nodes;
 mod operator;
 mod proxies;
+mod reduced_pods;
 mod resizes;
 mod scope;
 mod streams;

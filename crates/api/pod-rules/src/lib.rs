@@ -10,6 +10,7 @@ pub mod declared_features;
 pub mod deleted_volumes;
 pub mod device_taints;
 pub mod helm;
+pub mod host_ports;
 pub mod labels;
 pub mod local_path;
 pub mod node_problems;

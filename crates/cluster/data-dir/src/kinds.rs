@@ -195,7 +195,7 @@ pub const KINDS: &[Kind] = {
             Json,
             "agent/container-runtime.json agent/cluster-settings.json agent/node-addresses.json agent/last-restore.json \
              agent/self-test.json agent/dns-settings.json agent/dns-zone.json agent/pods/*/volume-claims/*.json \
-             agent/volume-inventories/*.json",
+             agent/volume-inventories/*.json agent/host-ports.json",
         ),
         agent(
             Rebuilt,

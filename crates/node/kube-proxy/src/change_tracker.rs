@@ -135,6 +135,14 @@ impl ChangeTracker {
         }
     }
 
+    /// Has these Services planned again.
+    pub(crate) fn mark_changed(&self, names: BTreeSet<ServiceName>) {
+        if !names.is_empty() {
+            self.known.lock().changed.extend(names);
+            self.changed.notify_one();
+        }
+    }
+
     /// Forgets everything.
     pub(crate) fn clear(&self) {
         *self.known.lock() = TrackedState::default();

@@ -9,6 +9,7 @@ pub mod cleanup;
 pub mod conntrack;
 mod egress_only;
 pub mod health;
+mod host_programs;
 mod http;
 pub mod iptables;
 pub mod ipvs;
@@ -52,6 +53,8 @@ use transport::retry::Backoff;
 use change_tracker::{ChangeTracker, ChangedService, MAX_TRIGGERS};
 use conntrack::StaleFlow;
 pub use egress_only::run_without_services;
+pub use host_programs::HostProgramSettings;
+use host_programs::HostPrograms;
 use listener_guard::ListenerGuard;
 use plan::{Changes, Node, Plan, Ranges, RangesError, ServicePlan};
 use port_conflicts::ConflictReporter;
@@ -79,6 +82,8 @@ pub struct Config {
     pub conntrack: tuning::ConntrackSettings,
     /// Further ports that no Service gets.
     pub optional_ports: OptionalPorts,
+    /// Without it, Services take their ports from the host's programs, as upstream.
+    pub host_programs: Option<HostProgramSettings>,
     /// Lets the node's self-test add a Service.
     pub test_service: test_service::TestService,
 }
@@ -95,6 +100,7 @@ impl Config {
             health: status::ProxyHealth::default(),
             conntrack: tuning::ConntrackSettings::default(),
             optional_ports: OptionalPorts::default(),
+            host_programs: None,
             test_service: test_service::TestService::default(),
         }
     }
@@ -221,7 +227,7 @@ async fn run_stacks(
     own_node.on_change(move |change| status.set_node(change.new.map(|node| &**node)));
 
     // The tables of both families have one name, so one monitor covers them.
-    let mut monitor = stacks[0].proxier.monitor().map_err(Error::Monitor)?;
+    let monitor = stacks[0].proxier.monitor().map_err(Error::Monitor)?;
     let mut health =
         health::Server::new(context.tasks.clone(), context.shutdown.clone(), config.health.clone());
     if stacks.iter().any(|stack| stack.family == IpFamily::V6) {
@@ -229,9 +235,12 @@ async fn run_stacks(
     }
 
     let node = Node { name: config.node_name, served_locally: config.local_addresses, ..Node::default() };
-    let mut proxy = Proxy {
+    let proxy = Proxy {
         stacks,
         conflicts: ConflictReporter::new(&context, &node.name),
+        host_programs: config
+            .host_programs
+            .map(|settings| HostPrograms::start(&context, settings, &own_node)),
         node,
         mode: config.mode,
         all_nodes: None,
@@ -246,27 +255,11 @@ async fn run_stacks(
         started: context.clock.now(),
     };
 
-    let mut retry = proxy.reconcile(&tracker).await;
     let synced = async {
         wait_for_informers(&services, &slices, &own_node).await;
         wait_for_service_cidrs(&services, &service_cidrs, &configured_networks).await;
     };
-    tokio::pin!(synced);
-    loop {
-        tokio::select! {
-            () = context.shutdown.cancelled() => return Ok(()),
-            () = &mut synced, if !proxy.synced => proxy.synced = true,
-            // Changes that arrive during a sync are batched into the next.
-            () = tracker.changed(), if proxy.synced => {}
-            touched = monitor.recv() => {
-                touched.ok_or(Error::MonitorEnded)?;
-                proxy.invalidate();
-                drain(&mut monitor);
-            }
-            () = sleep_until_deadline(retry) => proxy.invalidate(),
-        }
-        retry = proxy.reconcile(&tracker).await;
-    }
+    proxy.run(&tracker, monitor, synced).await
 }
 
 /// Returns when the first sync can start. Without the Node's addresses, it would remove the rules of `servicelb`.
@@ -371,6 +364,7 @@ struct Proxy {
     /// Started by the first Service that needs it.
     all_nodes: Option<Informer<core::Node>>,
     conflicts: ConflictReporter,
+    host_programs: Option<HostPrograms>,
     backoff: Backoff,
     /// The informers have synced.
     synced: bool,
@@ -387,6 +381,40 @@ struct Proxy {
 }
 
 impl Proxy {
+    /// Syncs until shutdown. Only the base rules are installed until `synced` returns.
+    async fn run(
+        mut self,
+        tracker: &ChangeTracker,
+        mut monitor: mpsc::Receiver<()>,
+        synced: impl Future<Output = ()>,
+    ) -> Result<(), Error> {
+        let shutdown = self.context.shutdown.clone();
+        let mut retry = self.reconcile(tracker).await;
+        tokio::pin!(synced);
+        loop {
+            let next_scan = self.host_programs.as_ref().and_then(HostPrograms::next_scan);
+            tokio::select! {
+                () = shutdown.cancelled() => return Ok(()),
+                () = &mut synced, if !self.synced => self.synced = true,
+                // Changes that arrive during a sync are batched into the next.
+                () = tracker.changed(), if self.synced => {}
+                touched = monitor.recv() => {
+                    touched.ok_or(Error::MonitorEnded)?;
+                    self.invalidate();
+                    drain(&mut monitor);
+                }
+                () = sleep_until_deadline(retry) => self.invalidate(),
+                () = sleep_until_deadline(next_scan) => {
+                    if let Some(programs) = &mut self.host_programs {
+                        tracker.mark_changed(programs.scan(&tracker.protected_ports().listeners).await);
+                    }
+                    continue;
+                }
+            }
+            retry = self.reconcile(tracker).await;
+        }
+    }
+
     /// Syncs the kernel, logging any failure, and returns when to sync again.
     async fn reconcile(&mut self, tracker: &ChangeTracker) -> Option<Instant> {
         self.status.sync_started();
@@ -475,6 +503,10 @@ impl Proxy {
         self.node.zone = tracker.zone();
         let protected = tracker.protected_ports();
         let own_addresses = tracker.addresses();
+        if let Some(programs) = &mut self.host_programs {
+            tracker.mark_changed(programs.update(&services, &protected.listeners).await);
+        }
+
         let mut checks = BTreeMap::new();
         let mut conflicts = vec![Vec::new(); services.len()];
         for stack in &mut self.stacks {
@@ -507,6 +539,9 @@ impl Proxy {
                     node_services::add_localhost(service, &mut service_plan);
                 }
                 conflicts.extend(filter.apply(&mut service_plan));
+                if let Some(programs) = &mut self.host_programs {
+                    conflicts.extend(programs.filter(changed, &filter, &mut service_plan));
+                }
                 plan::merge_changes(&mut stack.pending, stack.plan.replace(&changed.name, service_plan));
             }
 
@@ -517,6 +552,9 @@ impl Proxy {
             }
         }
         self.health.serve(&checks);
+        if let Some(programs) = &mut self.host_programs {
+            programs.publish();
+        }
 
         for (changed, conflicts) in services.iter().zip(&conflicts) {
             self.conflicts.report(changed, conflicts);

@@ -7,7 +7,7 @@ use std::ops::Deref;
 use host::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{self as core, LoadBalancerIngress, LoadBalancerStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use pod_rules::node_services::{has_serving_endpoint, is_granted, is_on_node_addresses};
+use pod_rules::node_services::{has_serving_endpoint, ingress, is_granted, is_on_node_addresses};
 
 use crate::plan::{self, Access, Frontend, FrontendType, Network, Node, ServicePlan};
 use crate::proxier::ProxyMode;
@@ -19,6 +19,8 @@ pub struct OwnAddresses {
     all: Vec<IpAddr>,
     /// Those that get rules.
     served: Vec<IpAddr>,
+    /// Whether the Node has a `providerID`.
+    is_in_cloud: bool,
 }
 
 impl OwnAddresses {
@@ -28,7 +30,8 @@ impl OwnAddresses {
         let all = listed_addresses(node);
         let served =
             all.iter().copied().filter(|address| mode != ProxyMode::Ipvs || is_local(*address)).collect();
-        Self { all, served }
+        let provider_id = node.spec.as_ref().and_then(|spec| spec.provider_id.as_deref());
+        Self { all, served, is_in_cloud: provider_id.is_some_and(|id| !id.is_empty()) }
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
@@ -61,11 +64,12 @@ pub(crate) fn is_local(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).and_then(|socket| socket.connect(socket.local_addr()?)).is_ok()
 }
 
-/// [`plan::plan`], with three exceptions:
+/// [`plan::plan`], with four exceptions:
 ///
 /// - A `servicelb` Service is served on this node's addresses only, and only on the ports that it was granted. Other
 ///   nodes' addresses get no rules, so they keep working in IPVS mode.
 /// - The Service with the cluster DNS address gets rules once it has a serving endpoint.
+/// - Source ranges do not restrict node ports that another load balancer may forward to.
 /// - Source ranges that admit this node also admit the load balancer's addresses.
 pub fn plan(
     service: &Service,
@@ -78,7 +82,11 @@ pub fn plan(
     let node = if replaces_local_dns { &Node { served_locally: Vec::new(), ..node.clone() } } else { node };
 
     if !is_on_node_addresses(service) {
-        return admit_own_node(plan::plan(service, slices, node), node, own);
+        let mut planned = plan::plan(service, slices, node);
+        if may_forward_to_node_ports(service, own) {
+            open_node_ports(&mut planned);
+        }
+        return admit_own_node(planned, node, own);
     }
 
     let entry =
@@ -97,6 +105,22 @@ pub fn plan(
         });
     }
     admit_own_node(planned, node, own)
+}
+
+/// Such a load balancer, and its health checks, connect from addresses of its own. It enforces the source ranges itself, and a
+/// cloud's firewall keeps others from the node ports.
+fn may_forward_to_node_ports(service: &Service, own: &OwnAddresses) -> bool {
+    let is_proxy =
+        |entry: &LoadBalancerIngress| entry.ip.is_none() || entry.ip_mode.as_deref() == Some("Proxy");
+    own.is_in_cloud || ingress(service).iter().any(is_proxy)
+}
+
+fn open_node_ports(planned: &mut ServicePlan) {
+    for (frontend, access) in planned.ports.values_mut().flat_map(|port| &mut port.frontends) {
+        if matches!(frontend, Frontend::NodePort(..)) {
+            access.sources.clear();
+        }
+    }
 }
 
 fn has_locally_served_address(service: &Service, node: &Node) -> bool {
@@ -146,12 +170,14 @@ fn admit_own_node(mut planned: ServicePlan, node: &Node, own: &OwnAddresses) -> 
         let mut balancers = Vec::new();
         let mut source_lists = Vec::new();
         for (frontend, access) in &mut port.frontends {
-            if let Frontend::Address(address, ..) = frontend
-                && access.sources.iter().any(|range| range.contains(*primary))
-            {
-                balancers.push(Network::host(*address));
-                source_lists.push(&mut access.sources);
+            if !access.sources.iter().any(|range| range.contains(*primary)) {
+                continue;
             }
+            if let Frontend::Address(address, ..) = frontend {
+                balancers.push(Network::host(*address));
+            }
+            // A node port's too: in iptables mode, all frontends of a port share one chain.
+            source_lists.push(&mut access.sources);
         }
 
         for sources in source_lists {
@@ -214,7 +240,7 @@ mod tests {
     #[test]
     fn localhost_gets_granted_ports_that_have_endpoints_and_are_not_the_nodes_own() {
         let addresses = vec![IpAddr::from([203, 0, 113, 1])];
-        let own = OwnAddresses { all: addresses.clone(), served: addresses };
+        let own = OwnAddresses { all: addresses.clone(), served: addresses, is_in_cloud: false };
         for (port, is_ready, expected) in [(80, true, 1), (80, false, 0), (10248, true, 0), (40000, true, 0)]
         {
             let mut service = on_nodes(&["203.0.113.1"]);
@@ -236,7 +262,7 @@ mod tests {
 
     #[test]
     fn source_ranges_that_admit_the_node_admit_the_load_balancers_address() {
-        let own = OwnAddresses { all: vec![IpAddr::from([192, 0, 2, 1])], served: Vec::new() };
+        let own = OwnAddresses { all: vec![IpAddr::from([192, 0, 2, 1])], ..OwnAddresses::default() };
         for (range, expected) in
             [("192.0.2.0/24", "192.0.2.0/24 198.51.100.7/32"), ("192.0.3.0/24", "192.0.3.0/24")]
         {
@@ -252,6 +278,34 @@ mod tests {
             let sources: Vec<String> =
                 frontends.flat_map(|access| &access.sources).map(ToString::to_string).collect();
             assert_eq!(sources.join(" "), expected);
+        }
+    }
+
+    #[test]
+    fn source_ranges_hold_on_node_ports_unless_another_load_balancer_may_need_them() {
+        let from_pool = json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.7", "ipMode": "VIP"}]}});
+        for (status, is_in_cloud, is_restricted) in [
+            (on_nodes(&["203.0.113.1"])["status"].take(), false, true),
+            (on_nodes(&["203.0.113.1"])["status"].take(), true, true),
+            (json!({}), false, true),
+            (from_pool.clone(), false, true),
+            (from_pool, true, false),
+            (json!({}), true, false),
+            (json!({"loadBalancer": {"ingress": [{"hostname": "balancer.example"}]}}), false, false),
+            (json!({"loadBalancer": {"ingress": [{"ip": "198.51.100.7", "ipMode": "Proxy"}]}}), false, false),
+        ] {
+            let service = json!({
+                "metadata": {"name": "web", "namespace": "shop"}, "status": status,
+                "spec": {"clusterIP": "10.43.0.9", "ports": [{"port": 80, "nodePort": 30080}],
+                         "loadBalancerSourceRanges": ["192.0.2.0/24"]},
+            });
+            let own = OwnAddresses { is_in_cloud, ..OwnAddresses::default() };
+            let planned =
+                plan(&from_value(service).unwrap(), &[] as &[&EndpointSlice], &Node::default(), &own);
+
+            let frontends = &planned.ports.values().next().unwrap().frontends;
+            let access = &frontends[&Frontend::NodePort(plan::Protocol::Tcp, 30080)];
+            assert_eq!(!access.sources.is_empty(), is_restricted, "{status} {is_in_cloud}");
         }
     }
 

@@ -270,6 +270,11 @@ impl Network {
         (IpFamily::of(network.addr()) == family).then(|| Self(network.trunc()))
     }
 
+    /// Its IP family.
+    pub fn family(self) -> IpFamily {
+        IpFamily::of(self.0.addr())
+    }
+
     /// Whether it is `0.0.0.0/0` or `::/0`.
     pub fn is_everything(self) -> bool {
         self.0.prefix_len() == 0
@@ -315,6 +320,8 @@ pub struct PortPlan {
     pub draining: Vec<Backend>,
     /// How long a client stays with its backend after its last connection (`sessionAffinity: ClientIP`).
     pub affinity: Option<Duration>,
+    /// Its node port is not served on 127.0.0.1, where a program of the host has it.
+    pub is_node_port_off_localhost: bool,
 }
 
 impl PortPlan {

@@ -62,7 +62,8 @@ impl Translator {
 }
 
 /// The shared objects that are sets rather than maps, and that a change of the proxy mode deletes.
-const SETS: [MapName; 4] = [MapName::Refused, MapName::RefusedNodePorts, MapName::Held, MapName::Served];
+const SETS: [MapName; 5] =
+    [MapName::Refused, MapName::RefusedNodePorts, MapName::OffLocalhost, MapName::Held, MapName::Served];
 
 /// An actual or desired ruleset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -119,8 +119,7 @@ async fn start_components(
     kubelet.network_gate = gate;
 
     let setup = flags.setup(true)?;
-    let proxy_health = ProxyHealth::default();
-    let test_service = TestService::default();
+    let proxy_links = ProxyLinks::new(kubelet_context.client.clone());
     let tested = TestedNode {
         context: proxy_context.clone(),
         kubelet_client: kubelet_context.client.clone(),
@@ -130,8 +129,8 @@ async fn start_components(
         is_enabled: !node.disable_self_test,
         runtime: cri::Client::new(&runtime_socket(&kubelet)),
         kubelet: kubelet.self_test.insert(Default::default()).clone(),
-        proxy: proxy_health.clone(),
-        service: test_service.clone(),
+        proxy: proxy_links.health.clone(),
+        service: proxy_links.test_service.clone(),
         policy,
         dns_addresses: dns.served_addresses.subscribe(),
         failing_processes: reports.subscribe(),
@@ -158,7 +157,7 @@ async fn start_components(
 
     let node = node.clone();
     components.spawn_boxed(keep_running("kube-proxy", reports, proxy_context, move |context| {
-        run_proxy(node.clone(), ranges.clone(), proxy_health.clone(), test_service.clone(), context)
+        run_proxy(node.clone(), ranges.clone(), proxy_links.clone(), context)
     }));
     Ok(components)
 }
@@ -205,11 +204,25 @@ fn check_kubelet_port(node: &NodeFlags) -> Result<()> {
         .with_context(|| format!("the kubelet cannot listen on {address}"))
 }
 
+/// What kube-proxy shares with the agent's other components.
+#[derive(Clone)]
+struct ProxyLinks {
+    health: ProxyHealth,
+    test_service: TestService,
+    /// The kubelet's, since kube-proxy's user may not annotate the Node.
+    node_client: kube::Client,
+}
+
+impl ProxyLinks {
+    fn new(node_client: kube::Client) -> Self {
+        Self { health: ProxyHealth::default(), test_service: TestService::default(), node_client }
+    }
+}
+
 async fn run_proxy(
     node: Recorded<NodeFlags>,
     ranges: Ranges,
-    health: ProxyHealth,
-    test_service: TestService,
+    links: ProxyLinks,
     context: api_client::Context,
 ) -> Result<()> {
     let nft = Arc::new(NftProgram::new(context.tasks.clone()));
@@ -218,8 +231,12 @@ async fn run_proxy(
     }
 
     let mut proxy = kube_proxy::Config::new(node.name()?, ranges, node.addressing.cluster_dns());
-    proxy.health = health;
-    proxy.test_service = test_service;
+    proxy.health = links.health;
+    proxy.test_service = links.test_service;
+    proxy.host_programs = Some(kube_proxy::HostProgramSettings {
+        record: node.data_dir.join("agent/host-ports.json"),
+        node_client: links.node_client,
+    });
     proxy.optional_ports = kube_proxy::OptionalPorts {
         wireguard: node.backend.wireguard_port(),
         control_plane_vip: ClusterSettings::stored(&node.data_dir).vip(),

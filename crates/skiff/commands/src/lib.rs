@@ -43,6 +43,7 @@ mod service;
 #[cfg(test)]
 mod start_tests;
 mod stored_version;
+mod taken_host_ports;
 mod tasks;
 mod thread_floor;
 mod upgrade;

@@ -14,7 +14,11 @@ use kube::api::{ListParams, PostParams};
 use pod_rules::local_path::{self, NODE};
 use pod_rules::volumes::{PROVISIONED_BY, annotation, matches_node_affinity};
 use serde_json::json;
+use settings::recorded::Recorded;
 use transport::retry::Backoff;
+
+use crate::flags::NodeFlags;
+use crate::taken_host_ports;
 
 const RETRY: Backoff = Backoff::from_millis(1000, 60_000);
 /// k3s's cloud provider sets this label to `k3s`, and an import keeps it.
@@ -22,14 +26,17 @@ const INSTANCE_TYPE: &str = "node.kubernetes.io/instance-type";
 const PAGE_SIZE: u32 = 500;
 
 /// Runs beside the other components until shutdown: an admission webhook may refuse a write until this server has started its pod.
-pub async fn run(context: Context, has_local_storage: bool) -> Result<()> {
+pub async fn run(context: Context, has_local_storage: bool, node: Recorded<NodeFlags>) -> Result<()> {
     let migrate = async {
         // With `--disable local-storage`, the class may be that of rancher/local-path-provisioner.
         if has_local_storage {
             retry(|| add_default_volume_type(&context.client)).await;
         }
     };
-    let migrate = async { tokio::join!(migrate, retry(|| adopt_imported_volumes(&context.client))) };
+    let earlier = taken_host_ports::EarlierServices::new();
+    let host_ports = retry(|| taken_host_ports::convert(&context.client, !node.disable_kube_proxy, &earlier));
+    let migrate =
+        async { tokio::join!(migrate, host_ports, retry(|| adopt_imported_volumes(&context.client))) };
     tokio::join!(context.shutdown.run_until_cancelled(migrate), context.shutdown.cancelled());
     Ok(())
 }

@@ -103,7 +103,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
     components.spawn_boxed(renewal);
 
-    components.spawn_boxed(migrations::run(context.clone(), volumes.is_some()));
+    components.spawn_boxed(migrations::run(context.clone(), volumes.is_some(), flags.node.clone()));
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     if !flags.packaged.is_disabled(runtime_classes::NAME) {
         components.spawn_boxed(runtime_classes::run(context.clone()));
@@ -564,7 +564,7 @@ fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserve
     let node = &flags.node;
     let service_cidrs = node.addressing.service_cidrs();
     let is_store_shared = !flags.datastore.datastore_endpoint.is_empty();
-    let (annotation, value) = service_lb::ENABLED_ANNOTATION;
+    let annotations = [service_lb::ENABLED_ANNOTATION, pod_rules::host_ports::PROTECTED];
     if let Some(reported) = &flags.reported_version {
         tracing::warn!(
             "--reported-version: /version says {reported}, but the APIs and their behaviour are those of {}",
@@ -582,7 +582,7 @@ fn api_server_config(flags: &ServerFlags, advertise_address: IpAddr) -> apiserve
         dns_service: !flags.packaged.is_disabled("coredns"),
         external_network_policy: node.network_policy.disable_network_policy || node.backend.mode().is_none(),
         external_service_proxy: node.disable_kube_proxy || node.backend.mode().is_none(),
-        new_cluster_annotations: [(annotation.into(), value.into())].into(),
+        new_cluster_annotations: annotations.map(|(key, value)| (key.into(), value.into())).into(),
         shared_store: is_store_shared,
         history: flags.history.recorder(&node.data_dir, is_store_shared),
         runs_components: !is_store_shared,

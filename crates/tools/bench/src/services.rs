@@ -138,6 +138,7 @@ pub async fn run(flags: ServicesFlags, shutdown: CancellationToken) -> Result<()
         health: Default::default(),
         conntrack: Default::default(),
         optional_ports: Default::default(),
+        host_programs: None,
         test_service: Default::default(),
     };
     let nft = Arc::new(NftProgram::new(tasks.clone()));

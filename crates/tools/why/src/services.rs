@@ -4,9 +4,10 @@ use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
 use network_policy::pod::{DNS_NAME, DNS_NAMESPACE};
-use pod_rules::status;
+use pod_rules::{host_ports, status};
 use serde_json::{Value, json};
 
+use crate::Quoted;
 use crate::advice::{Name, advice};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, Reference};
@@ -27,7 +28,31 @@ pub fn diagnose(snapshot: &ClusterSnapshot, service: &Value) -> Diagnosis {
     {
         causes.push(no_address(snapshot, service, !causes.is_empty()));
     }
+    causes.extend(port_of_host_program(service));
     (state, causes)
+}
+
+fn port_of_host_program(service: &Value) -> Option<Cause> {
+    let mut conditions = service.array_at("/status/conditions").iter();
+    let condition = conditions.find(|condition| condition["type"] == host_ports::CONDITION)?;
+    let detail = vec![Cause::new(Quoted::new(condition.str_field("message")))];
+
+    // Clients on other machines are served.
+    if condition["reason"] == host_ports::ON_LOCALHOST {
+        return Some(
+            Cause::new("it is not served on localhost where a program had its port first")
+                .because(detail)
+                .note(),
+        );
+    }
+
+    let cause = Cause::new("it is not served where a program of the node had its port first").because(detail);
+    Some(cause.fix(advice!(
+        "Give the Service another port, or stop and disable the program, which `ss -tulpn` names on the node; the Service gets \
+         the port a minute later. To hide the program from its clients instead, an administrator can list the port in the \
+         Service's annotation {}.",
+        Name::new(host_ports::TAKE)
+    )))
 }
 
 /// Whether the port at this index, or every port, leads to a server.

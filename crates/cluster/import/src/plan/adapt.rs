@@ -3,8 +3,8 @@
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{clock, meta};
 use jiff::Timestamp;
-use pod_rules::local_path;
 use pod_rules::volumes::PROVISIONED_BY;
+use pod_rules::{host_ports, local_path};
 use serde_json::{Value, json};
 
 use super::distribution::{Distribution, built_in_kind, is_in_traefik_release};
@@ -19,6 +19,8 @@ pub fn adapt(object: &mut Value, distribution: &Distribution<'_>, now: Timestamp
     if distribution.has_packaged_traefik && is_in_traefik_release(object) {
         hand_over_from_helm(object);
     }
+
+    keep_taken_host_ports(object, distribution.objects);
 
     match built_in_kind(object) {
         "PersistentVolume" => return protect_volume(object),
@@ -124,6 +126,23 @@ fn retain(object: &mut Value, field: &str) {
     if !matches!(policy.as_str(), "" | "Retain") {
         meta::set_annotation(object, OLD_POLICY, &policy);
         object["spec"][field] = "Retain".into();
+    }
+}
+
+/// In other distributions a Service takes its ports from the hosts' programs. The server later removes those that hide none.
+fn keep_taken_host_ports(object: &mut Value, objects: &Objects) {
+    let (key, value) = host_ports::PROTECTED;
+    match built_in_kind(object) {
+        "Namespace" if meta::name(object) == "kube-system" => meta::set_annotation(object, key, value),
+        "Service" => {
+            let system = objects.get("namespaces", "", "kube-system");
+            let was_protected = system.is_some_and(|system| meta::annotation(&system, key).is_some());
+            if !was_protected && let Some(ports) = host_ports::taken_before(object) {
+                meta::set_annotation(object, host_ports::TAKE, &ports);
+                meta::set_annotation(object, host_ports::UNCHECKED, &ports);
+            }
+        }
+        _ => {}
     }
 }
 

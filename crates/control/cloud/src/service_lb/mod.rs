@@ -5,6 +5,7 @@
 //! plans all of them.
 
 mod contention;
+mod host_programs;
 mod plan;
 mod settings;
 mod status;
@@ -50,7 +51,9 @@ const EVENT_INTERVAL: Duration = Duration::from_mins(30);
 /// Runs until shutdown. The caller does leader election.
 pub async fn run(context: Context, settings: Settings) {
     let shutdown = context.shutdown.clone();
-    shutdown.run_until_cancelled(Controller::start(context, settings).run()).await;
+    let controller = Controller::start(context.clone(), settings);
+    let conditions = host_programs::run(context, controller.services.clone());
+    shutdown.run_until_cancelled(futures::future::join(controller.run(), conditions)).await;
 }
 
 struct Controller {

@@ -373,7 +373,7 @@ impl Builder<'_> {
             (false, false) => self.chain("KUBE-SVC-"),
             (false, true) => self.chain("KUBE-SVL-"),
             (true, _) if access.sources.is_empty() => self.chain("KUBE-EXT-"),
-            (true, _) => self.add_firewall_chain(&to, access),
+            (true, _) => self.add_firewall_chain(frontend, access),
         };
         match frontend {
             Frontend::Address(..) => {
@@ -387,7 +387,7 @@ impl Builder<'_> {
     }
 
     /// Sources outside `loadBalancerSourceRanges` pass untranslated and are dropped.
-    fn add_firewall_chain(&mut self, to: &str, access: &Access) -> String {
+    fn add_firewall_chain(&mut self, frontend: Frontend, access: &Access) -> String {
         let chain = self.chain("KUBE-FW-");
         let external = self.chain("KUBE-EXT-");
         let comment = self.comment("loadbalancer IP");
@@ -395,7 +395,12 @@ impl Builder<'_> {
         self.part.own.insert(chain.clone(), rules.collect());
 
         let comment = format!("-m comment --comment \"{} traffic not accepted by {chain}\"", self.name);
-        self.add_shared_rule(SharedChain::Firewall, format!("{comment} {to} -j DROP"));
+        let addresses = match frontend {
+            Frontend::Address(..) => "",
+            Frontend::NodePort(..) => "! -d 127.0.0.0/8 -m addrtype --dst-type LOCAL ",
+        };
+        let to = destination_match(frontend);
+        self.add_shared_rule(SharedChain::Firewall, format!("{comment} {addresses}{to} -j DROP"));
         chain
     }
 }

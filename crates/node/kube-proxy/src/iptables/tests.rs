@@ -41,6 +41,7 @@ fn port(pods: &[u8], local: &[u8], affinity: Option<u64>) -> PortPlan {
         local: backends(local),
         draining: Vec::new(),
         affinity: affinity.map(Duration::from_secs),
+        ..PortPlan::default()
     }
 }
 

@@ -76,6 +76,7 @@ pub fn plan(service: &Service, slices: &[impl Deref<Target = EndpointSlice>], no
             local,
             draining: draining.into_iter().collect(),
             affinity: affinity_timeout(spec),
+            is_node_port_off_localhost: false,
         };
         ports.insert(name, plan);
     }
@@ -107,7 +108,10 @@ fn frontends(
 
     let mut frontends = BTreeMap::new();
     if let Some(number) = valid_port(port.node_port) {
-        frontends.insert(Frontend::NodePort(protocol, number), external.clone());
+        // Upstream leaves it open, and with it a way around the source ranges. Only a stored NodePort Service can have any.
+        let sources = if spec.type_.as_deref() == Some("NodePort") { &[] } else { sources };
+        let access = Access { sources: sources.to_vec(), ..external };
+        frontends.insert(Frontend::NodePort(protocol, number), access);
     }
 
     let Some(number) = valid_port(Some(port.port)) else { return frontends };
@@ -134,7 +138,7 @@ fn frontends(
     frontends
 }
 
-/// The allowed sources at load balancer addresses. `0.0.0.0/0` is no restriction, nor are ranges of the other
+/// The allowed sources at load balancer addresses and node ports. `0.0.0.0/0` is no restriction, nor are ranges of the other
 /// family alone.
 fn source_ranges(service: &Service, family: IpFamily) -> Vec<Network> {
     let parse = |text: &str| match text.parse::<Range>() {

@@ -247,7 +247,7 @@ impl PortFilter<'_> {
     }
 
     /// An address on a link may be there only for a Service: IPVS mode assigns them all, and some load balancers theirs.
-    fn is_own(&self, address: IpAddr, frontend_type: FrontendType) -> bool {
+    pub fn is_own(&self, address: IpAddr, frontend_type: FrontendType) -> bool {
         let may_be_virtual = self.mode == ProxyMode::Ipvs || frontend_type == FrontendType::LoadBalancer;
         address.is_loopback() || self.own.contains(address) || (!may_be_virtual && (self.is_local)(address))
     }

@@ -177,6 +177,9 @@ impl Fragment {
         }
 
         self.restrict_sources(name, frontend, access);
+        if plan.is_node_port_off_localhost && internal == MapGroup::Node {
+            self.elements.insert((MapName::OffLocalhost, key), Value::Nothing);
+        }
         if plan.cluster.is_empty() {
             let set =
                 if internal == MapGroup::Service { MapName::Refused } else { MapName::RefusedNodePorts };
@@ -284,18 +287,19 @@ impl Fragment {
 
     /// Enforces `loadBalancerSourceRanges`, with or without backends: other clients get no response at all.
     pub(super) fn restrict_sources(&mut self, name: &PortName, frontend: Frontend, access: &Access) {
-        let Frontend::Address(address, ..) = frontend else { return };
-        if access.sources.is_empty() {
-            return;
-        }
+        let Some(first) = access.sources.first() else { return };
+        let (map, suffix) = match frontend {
+            Frontend::Address(address, ..) => (MapName::Restricted, address_in_name(address)),
+            Frontend::NodePort(..) => (MapName::RestrictedNodePorts, "node".to_owned()),
+        };
 
         let key = FrontendMaps::of(frontend).key;
         let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        let chain = format!("sources-{identity}-{}", address_in_name(address));
-        let ip = IpFamily::of(address).nft();
+        let chain = format!("sources-{identity}-{suffix}");
+        let ip = first.family().nft();
         let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
         self.chains.insert(chain.clone(), Chain::plain(allowed.chain(["drop".to_owned()])));
-        self.elements.insert((MapName::Restricted, key), Value::Jump(Arc::from(chain)));
+        self.elements.insert((map, key), Value::Jump(Arc::from(chain)));
     }
 }
 
@@ -329,7 +333,7 @@ impl FrontendMaps {
 pub fn base(ranges: &Ranges) -> Ruleset {
     assemble(
         ranges.family(),
-        [MapName::Hairpin, MapName::Refused, MapName::RefusedNodePorts, MapName::Restricted],
+        [MapName::Hairpin, MapName::Refused, MapName::RefusedNodePorts, MapName::OffLocalhost],
         base_chains(ranges),
     )
 }
@@ -352,14 +356,15 @@ pub(super) struct BaseChain<'a> {
     pub rules: Vec<String>,
 }
 
-/// A ruleset with the maps of the frontends, the further `maps`, and `chains`.
+/// A ruleset with the maps of the frontends and their source ranges, the further `maps`, and `chains`.
 pub(super) fn assemble<'a>(
     family: IpFamily,
     maps: impl IntoIterator<Item = MapName>,
     chains: impl IntoIterator<Item = BaseChain<'a>>,
 ) -> Ruleset {
     let mut ruleset = Ruleset { family, ..Ruleset::default() };
-    for map in maps.into_iter().chain(MapGroup::ALL.map(MapName::Frontends)) {
+    let restricted = [MapName::Restricted, MapName::RestrictedNodePorts];
+    for map in maps.into_iter().chain(restricted).chain(MapGroup::ALL.map(MapName::Frontends)) {
         let empty = super::Map { kind: map.kind(family), elements: BTreeMap::new() };
         ruleset.maps.insert(map.to_string(), empty);
     }
@@ -395,14 +400,24 @@ pub(super) fn lookup_rules(ranges @ Ranges { pods, .. }: &Ranges) -> (Vec<String
     let mut outgoing = vec![restricted.clone(), find(MapGroup::Service, "")];
     let mut incoming = vec![restricted, find(MapGroup::ServiceLocal, &external), find(MapGroup::Service, "")];
     if let Some(to_node) = node_port_destinations(ranges) {
-        outgoing.push(find(MapGroup::Node, &to_node));
+        // In IPVS mode, cluster IPs are local addresses too.
+        let restricted = format!(
+            "{to_node}{ip} daddr != {} {} vmap @{}",
+            service_networks(ranges),
+            MapGroup::Node.key_expression(ranges.family()),
+            MapName::RestrictedNodePorts
+        );
+        outgoing.extend([restricted.clone(), find(MapGroup::Node, &to_node)]);
         incoming.extend([
+            restricted,
             find(MapGroup::NodeLocal, &format!("{external}{to_node}")),
             find(MapGroup::Node, &to_node),
         ]);
     }
     if ranges.has_localhost() {
-        outgoing.push(find(MapGroup::Node, "ip daddr 127.0.0.1 "));
+        let node_port = MapGroup::Node.key_expression(ranges.family());
+        let on_localhost = format!("ip daddr 127.0.0.1 {node_port} != @{} ", MapName::OffLocalhost);
+        outgoing.push(find(MapGroup::Node, &on_localhost));
     }
     (incoming, outgoing)
 }

@@ -17,8 +17,12 @@ pub enum MapName {
     Refused,
     /// Node ports that do so.
     RefusedNodePorts,
+    /// Node ports that are not served on 127.0.0.1.
+    OffLocalhost,
     /// Addresses with source ranges, and the chains that check them.
     Restricted,
+    /// The same for node ports.
+    RestrictedNodePorts,
     /// Addresses assigned to the node for IPVS.
     Held,
     /// The ports that IPVS serves at those addresses.
@@ -83,9 +87,10 @@ impl MapName {
         match self {
             Self::Hairpin => format!("{address} . {address}"),
             Self::Refused | Self::Served => MapGroup::Service.key_type(ip),
-            Self::RefusedNodePorts => MapGroup::Node.key_type(ip),
+            Self::RefusedNodePorts | Self::OffLocalhost => MapGroup::Node.key_type(ip),
             Self::Held => address.to_owned(),
             Self::Restricted => format!("{} : verdict", MapGroup::Service.key_type(ip)),
+            Self::RestrictedNodePorts => format!("{} : verdict", MapGroup::Node.key_type(ip)),
             Self::Frontends(group) => format!("{} : verdict", group.key_type(ip)),
             Self::Slot(group, _) => format!("{} : {address} . inet_service", group.key_type(ip)),
         }
@@ -98,7 +103,9 @@ impl fmt::Display for MapName {
             Self::Hairpin => write!(formatter, "hairpin"),
             Self::Refused => write!(formatter, "refused"),
             Self::RefusedNodePorts => write!(formatter, "refused-node-ports"),
+            Self::OffLocalhost => write!(formatter, "off-localhost"),
             Self::Restricted => write!(formatter, "restricted"),
+            Self::RestrictedNodePorts => write!(formatter, "restricted-node-ports"),
             Self::Held => write!(formatter, "held"),
             Self::Served => write!(formatter, "served"),
             Self::Frontends(group) => write!(formatter, "{}-frontends", group.prefix()),

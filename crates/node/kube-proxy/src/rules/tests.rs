@@ -42,6 +42,7 @@ fn port(last: u8, pods: &[u8], local: &[u8], affinity: bool) -> PortPlan {
         local: backends(local),
         draining: Vec::new(),
         affinity: affinity.then_some(Duration::from_secs(10)),
+        ..PortPlan::default()
     }
 }
 

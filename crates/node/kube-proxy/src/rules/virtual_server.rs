@@ -100,7 +100,7 @@ pub(super) fn base(ranges: &Ranges) -> Ruleset {
 
     build::assemble(
         ranges.family(),
-        [MapName::Hairpin, MapName::Restricted, MapName::Held, MapName::Served],
+        [MapName::Hairpin, MapName::Held, MapName::Served],
         [
             BaseChain { name: SERVED, hook: "", rules: Vec::new() },
             BaseChain {

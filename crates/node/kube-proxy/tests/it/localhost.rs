@@ -44,6 +44,12 @@ fn node_ports_are_served_on_localhost_and_loopback_stays_closed() {
 
         let mut world = World::with(ProxyMode::Nftables, Ranges { serves_localhost: true, ..ranges() });
         let monitor = localhost::enable(&*world.nft).await.unwrap();
+        let mut off_localhost = web.clone();
+        off_localhost.ports.values_mut().for_each(|port| port.is_node_port_off_localhost = true);
+        world.apply(&off_localhost).await;
+        assert_eq!(connect().await, None);
+        assert_eq!(site.outside.run(send_request(at(NODE, 30080))).await.unwrap().0, 1);
+
         world.apply(&web).await;
         assert_eq!(connect().await, Some(1));
         assert!(!is_loopback_open(&site, SILENCE).await);

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr};
 
 use kube_proxy::ProxyMode;
-use kube_proxy::plan::{Frontend, Network, Node, PortPlan, Protocol};
+use kube_proxy::plan::{Access, Frontend, FrontendType, Network, Node, PortPlan, Protocol};
 use serde_json::{from_value, json};
 use tokio::time::timeout;
 
@@ -78,19 +78,23 @@ fn a_local_address_serves_its_ports_and_leaves_health_checks_to_the_node() {
     }
 }
 
-every_mode!(source_ranges_restrict_a_load_balancer_address);
-async fn source_ranges_restrict_a_load_balancer_address(mut world: World) {
+every_mode!(source_ranges_restrict_a_load_balancer_address_and_a_node_port);
+async fn source_ranges_restrict_a_load_balancer_address_and_a_node_port(mut world: World) {
     let site = routed().await;
     let restricted = |range: &str| {
         let mut port = balancer([1]);
         let access = port.frontends.values_mut().next().unwrap();
         access.sources = vec![Network::parse("203.0.113.0/24").unwrap(), Network::parse(range).unwrap()];
+        let on_node = Access { frontend_type: FrontendType::External, ..access.clone() };
+        port.frontends.insert(Frontend::NodePort(Protocol::Tcp, 30080), on_node);
         plan([port])
     };
     world.apply(&restricted("192.0.2.8/29")).await;
     assert_eq!(site.outside.run(send_request(at(BALANCER, 80))).await.unwrap().0, 1, "it is in a range");
+    assert_eq!(site.outside.run(send_request(at(NODE, 30080))).await.unwrap().0, 1);
     world.apply(&restricted("192.0.2.16/29")).await;
     assert!(silent(&site.outside, BALANCER).await, "it is in none");
+    assert!(site.outside.run(timeout(SILENCE, send_request(at(NODE, 30080)))).await.is_err());
 }
 
 every_mode!(external_traffic_that_stays_on_its_node_keeps_its_source);

@@ -112,6 +112,7 @@ pub fn surroundings(
         health: Default::default(),
         conntrack: Default::default(),
         optional_ports: Default::default(),
+        host_programs: None,
         test_service: Default::default(),
     };
     (context, config)

@@ -83,6 +83,7 @@ async fn start_cluster(api: &FakeApi, mode: ProxyMode) -> Vec<Host> {
             health: Default::default(),
             conntrack: Default::default(),
             optional_ports: Default::default(),
+            host_programs: None,
             test_service: Default::default(),
         };
         node.runtime.spawn(node.run(Controller::new(context.clone(), config)).await.unwrap().run());

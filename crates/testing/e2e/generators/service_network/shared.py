@@ -48,7 +48,9 @@ def create_namespace(api: Api, name: str) -> None:
 
 def create_node(api: Api, name: str, addresses: list[str], labels: dict[str, str]) -> None:
     status = {"addresses": [{"type": "InternalIP", "address": address} for address in addresses]}
-    api.require("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "status": status})
+    # Outside a cloud, Skiff applies source ranges to node ports too.
+    spec = {"providerID": f"test://{name}"}
+    api.require("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "spec": spec, "status": status})
 
 
 def delete_services_and_slices(api: Api, namespace: str) -> None:

@@ -777,3 +777,18 @@ says: |
     Container c: it is running, but its readiness probe (port 6379) fails: “dial tcp 10.42.0.9:6379: connect: connection refused”
       probably nothing listens on port 6379: the pod declares containerPort 6380
       -> Make it listen on port 6379, or move both its probes and its Service's targetPort to 6380.
+---
+# A program of the host keeps a Service's port. No command is offered that would hide it.
+objects:
+- kind: Service
+  metadata: {name: git, namespace: default}
+  spec: {type: LoadBalancer, ports: [{port: 22}]}
+  status:
+    loadBalancer: {ingress: [{ip: 192.0.2.1}]}
+    conditions: [{type: skiff.dev/PortConflict, status: "True", reason: HostProgram, message: "programs of the host keep these ports: 22/TCP on node n1"}]
+- {kind: EndpointSlice, metadata: {labels: {kubernetes.io/service-name: git}}, addressType: IPv4, ports: [{port: 22}], endpoints: [{addresses: [10.42.0.2]}]}
+says: |
+  Service default/git has 1 ready endpoint, but has a problem.
+    it is not served where a program of the node had its port first
+      “programs of the host keep these ports: 22/TCP on node n1”
+    -> Give the Service another port, or stop and disable the program, which `ss -tulpn` names on the node; the Service gets the port a minute later. To hide the program from its clients instead, an administrator can list the port in the Service's annotation skiff.dev/take-host-ports.

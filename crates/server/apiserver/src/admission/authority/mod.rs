@@ -9,6 +9,7 @@ mod helm_jobs;
 mod helm_releases;
 mod nodes;
 mod server_records;
+mod services;
 mod volumes;
 mod write;
 
@@ -57,6 +58,9 @@ pub async fn validate(
     if is_in_system_namespace {
         Box::pin(server_records::validate(&write)).await?;
     }
+    if (group, plural) == ("", "services") {
+        services::validate_syntax(&write)?;
+    }
     if request.user.in_group(MASTERS) {
         return Ok(());
     }
@@ -64,6 +68,7 @@ pub async fn validate(
     match (group, plural) {
         ("", "secrets" | "configmaps") => Box::pin(validate_secret_or_config_map(&write)).await,
         ("", "nodes") => Box::pin(nodes::validate(&write)).await,
+        ("", "services") => Box::pin(services::validate(&write)).await,
         ("", "persistentvolumeclaims") => Box::pin(volumes::validate_claim(&write)).await,
         ("", "persistentvolumes") => Box::pin(volumes::validate_volume(&write)).await,
         ("apiextensions.k8s.io", "customresourcedefinitions") => {

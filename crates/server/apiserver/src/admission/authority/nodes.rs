@@ -6,6 +6,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use pod_rules::deleted_volumes::{DELETED, PURGE};
 use pod_rules::helm::{CONTROL_PLANE_LABEL, NODE_LABEL};
+use pod_rules::host_ports::REPORT;
 use pod_rules::local_path::DIRECTORY;
 use pod_rules::volume_usage::USAGE;
 
@@ -67,9 +68,11 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
 
     // The provisioner creates PVs below this directory, so whoever chooses it can lead other users' volumes to any path of
     // the host. False usage would have `skiff why` advise deleting another's data, and a false list of deleted volumes would
-    // have an administrator purge the wrong one. All are a part of the node's status, and need the same permission.
+    // have an administrator purge the wrong one. False conflicts would mark any team's Services. All are a part of the node's
+    // status, and need the same permission.
     if write.request.operation == Operation::Update
-        && let Some(key) = [DIRECTORY, USAGE, DELETED].into_iter().find(|key| sets_annotation(write, key))
+        && let Some(key) =
+            [DIRECTORY, USAGE, DELETED, REPORT].into_iter().find(|key| sets_annotation(write, key))
     {
         let status_write = RequestInfo { subresource: "status".to_owned(), ..write.request.info.clone() };
         if !write.allows(&status_write).await? {

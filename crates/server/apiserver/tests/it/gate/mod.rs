@@ -17,6 +17,7 @@ mod proxies;
 mod reduced_pods;
 mod resizes;
 mod scope;
+mod services;
 mod streams;
 mod tunnels;
 mod webhooks;

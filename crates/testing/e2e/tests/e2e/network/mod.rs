@@ -3,6 +3,7 @@
 mod control_plane_vip;
 mod dns_daemon;
 pub mod gateway_api;
+mod host_programs;
 pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;

@@ -2,7 +2,7 @@
 //! attesting need a permission on the signer (CertificateApproval, CertificateSigning, ClusterTrustBundleAttest).
 //! Requests for `system:masters` are rejected (CertificateSubjectRestriction).
 
-use api_client::subject::Subject;
+use api_client::subject::{Subject, SubjectError};
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
@@ -179,20 +179,25 @@ async fn has_signer_permission(
     Ok(false)
 }
 
+/// The subject that a CertificateSigningRequest asks for; `None` if it holds no CSR.
+pub fn requested_subject(object: &Value) -> Option<Result<Subject, SubjectError>> {
+    let bytes = STANDARD.decode(object.str_at("/spec/request")).ok()?;
+    let block = pem::parse(&bytes).ok()?;
+    let (_, parsed) = X509CertificationRequest::from_der(block.contents()).ok()?;
+    Some(Subject::read(&parsed.certification_request_info.subject))
+}
+
 /// A client certificate for `system:masters` would bypass authorization, and could not be revoked.
 fn restrict_subject(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), ApiError> {
     if object.str_at("/spec/signerName") != API_CLIENT {
         return Ok(());
     }
 
-    let bytes = STANDARD.decode(object.str_at("/spec/request")).unwrap_or_default();
-    let block = pem::parse(&bytes).ok();
-    let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
-    let Some((_, parsed)) = parsed else {
+    let Some(subject) = requested_subject(object) else {
         return Err(forbidden(request, "failed to parse CSR: PEM block type must be CERTIFICATE REQUEST"));
     };
-    let subject = Subject::read(&parsed.certification_request_info.subject)
-        .map_err(|error| forbidden(request, format_args!("failed to parse CSR: {error}")))?;
+    let subject =
+        subject.map_err(|error| forbidden(request, format_args!("failed to parse CSR: {error}")))?;
 
     if subject.organizations.iter().any(|group| group == MASTERS) {
         let why = format!("use of {API_CLIENT} signer with {MASTERS} group is not allowed");

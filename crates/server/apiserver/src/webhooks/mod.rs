@@ -369,9 +369,13 @@ async fn call_webhook(
         Err(error) => return CallOutcome::failed(format!("could not get REST client: {error}")),
     };
 
+    let has_node =
+        |name: &str| dynamic.cache.by_name("", "nodes").is_some_and(|nodes| nodes.get(name).is_some());
+    let is_needed = cold_start::is_needed(subject, object, &has_node);
+
     let request_fields: Map<String, Value> = subject.request(matched_resource);
     if let Some(stand_in) = dynamic.gate.webhook_stand_in() {
-        return call_stand_in(stand_in, hook, subject, phase, &request_fields, object);
+        return call_stand_in(stand_in, hook, is_needed, phase, &request_fields, object);
     }
 
     let uid = dynamic.entropy.uuid();
@@ -393,7 +397,6 @@ async fn call_webhook(
     }
 
     let deadline = subject.deadline().min(Instant::now() + hook.timeout);
-    let is_needed = cold_start::is_needed(subject, object);
     let response = match post_review(dynamic, endpoint, phase, is_needed, body, deadline).await {
         Ok(response) => response,
         Err(failure) => return CallOutcome::Failed(failure),
@@ -454,7 +457,7 @@ async fn post_review(
 fn call_stand_in(
     stand_in: &dyn WebhookStandIn,
     hook: &Hook,
-    subject: &Subject<'_>,
+    is_needed: bool,
     phase: AdmissionPhase,
     request: &Map<String, Value>,
     object: Option<&Value>,
@@ -475,9 +478,7 @@ fn call_stand_in(
 
     match stand_in.review(&call) {
         Ok(patch) => CallOutcome::Allowed(patch),
-        Err(_) if cold_start::is_needed(subject, object) => {
-            CallOutcome::Failed(Failure::ColdStart(NotRunning::NoEndpoints))
-        }
+        Err(_) if is_needed => CallOutcome::Failed(Failure::ColdStart(NotRunning::NoEndpoints)),
         Err(error) => CallOutcome::failed(error.to_string()),
     }
 }

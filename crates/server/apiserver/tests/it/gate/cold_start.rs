@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 
 use super::admin;
+use super::join::{request, token};
 use super::proxies::{NodeEnd, SILENT, endpoint, endpoints, pod, service};
 use super::tunnels::Machine;
 use crate::kubelets::local;
@@ -42,9 +43,10 @@ impl Setup {
         self.write("PUT", &format!("{path}/status"), &object).await;
     }
 
-    /// Replaces the webhook on new Secrets.
+    /// Replaces the webhook on new Secrets and CSRs.
     async fn configure(&self, client_config: Value, timeout_seconds: u32) {
-        let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["secrets"]});
+        let resources = ["secrets", "certificatesigningrequests"];
+        let rule = json!({"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["v1"], "resources": resources});
         let webhook = json!({
             "name": "hook.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
             "clientConfig": client_config, "rules": [rule], "timeoutSeconds": timeout_seconds,
@@ -134,6 +136,29 @@ async fn endpoints_that_only_say_ready_do_not_hold_up_a_start() {
         assert_eq!(setup.system_write().await, 201, "{kind}: no endpoints");
         setup.machine.stop().await;
     }
+}
+
+#[tokio::test]
+async fn only_the_csr_of_an_existing_node_passes_a_webhook_that_is_down() {
+    const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests";
+    const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
+    let setup = Setup::start("validating").await;
+    let cluster = &setup.machine.cluster;
+    token(cluster, "abcdef", 600).await;
+    setup.call_service("deny", 30).await;
+    endpoints(&setup.machine, 8443, json!([])).await;
+
+    let with_token = [("authorization", "Bearer abcdef.0123456789abcdef")];
+    for (name, subject, signer, expected) in [
+        ("imported", ("system:node:a", "system:nodes"), KUBELET_CLIENT, 201),
+        ("new", ("system:node:new", "system:nodes"), KUBELET_CLIENT, 500),
+        ("person", ("ann", "team"), "kubernetes.io/kube-apiserver-client", 500),
+    ] {
+        let csr = request(name, subject, signer);
+        let (code, reply) = cluster.outside(None, &with_token, "POST", REQUESTS, Some(&csr)).await;
+        assert_eq!(code, expected, "{name}: {reply}");
+    }
+    setup.machine.stop().await;
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ const REQUESTS: &str = "/apis/certificates.k8s.io/v1/certificatesigningrequests"
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const MAPS: &str = "/api/v1/namespaces/kube-public/configmaps";
 
-async fn token(cluster: &Cluster, id: &str, left: i64) {
+pub async fn token(cluster: &Cluster, id: &str, left: i64) {
     let end = Clock::system().now() + SignedDuration::from_secs(left);
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"name": format!("bootstrap-token-{id}")},
@@ -91,7 +91,7 @@ async fn anonymous_clients_read_only_cluster_info() {
     }
 }
 
-fn request(name: &str, subject: (&str, &str), signer: &str) -> Value {
+pub fn request(name: &str, subject: (&str, &str), signer: &str) -> Value {
     let mut params = CertificateParams::new(Vec::new()).expect("parameters");
     params.distinguished_name = rcgen::DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, subject.0);

@@ -74,9 +74,17 @@ fn check_build_options(release: &str, node: &Node) -> Vec<Finding> {
 
     let index =
         offload::fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).unwrap_or_default();
-    check_features(&needed_features(node), &config, |module| {
+    let mut findings = check_features(&needed_features(node), &config, |module| {
         Path::new("/sys/module").join(module).is_present() || index.contains(&format!("/{module}.ko"))
-    })
+    });
+
+    if node.cni_plugins.is_some() && !config.contains("\nCONFIG_NF_TABLES_BRIDGE=") {
+        findings.push(Finding::warning(
+            "the kernel was built without CONFIG_NF_TABLES_BRIDGE, so a pod can send from the address of another on this node",
+            "Boot a kernel that has this option, or drop the capability NET_RAW from untrusted pods.",
+        ));
+    }
+    findings
 }
 
 fn needed_features(node: &Node) -> Vec<Feature> {

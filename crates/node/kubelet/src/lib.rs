@@ -16,7 +16,8 @@
 //! 3. Managers of one resource each: `object_cache`, `pod_certificates`, `images`, `volumes`, `volume_ownership`, `csi`,
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
 //!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
-//!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`, `standard_paths`.
+//!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`, `standard_paths`,
+//!    `port_guard`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
 //!    `topology_manager`, `volume_sessions`, `migrations`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
@@ -86,6 +87,7 @@ mod pod_resources;
 mod pod_setup;
 mod pod_workers;
 pub mod podspec;
+mod port_guard;
 mod probes;
 mod runtime;
 mod runtime_class;

@@ -6,17 +6,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
-use host::links::{LinkError, Monitor, PodBridge, PodPort, RouteSocket};
+use anyhow::Result;
+use host::links::{Monitor, PodBridge, PodPort};
 use host::tunables::SYSCTL_CHECK_INTERVAL;
 use offload::Mutex;
-use offload::fs::File;
-use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use crate::network::{self, BRIDGE};
 use crate::paths::{Paths, cni_config_dir_in};
+use crate::port_guard::{PortGuard, on_bridge, open_network_namespace};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
@@ -32,6 +31,7 @@ pub(crate) struct BridgeRepairer {
     pub runtime: Option<Arc<dyn Runtime>>,
     pub workers: WorkerRegistry,
     pub cut_off: CutOffSandboxes,
+    pub guard: Arc<PortGuard>,
     /// Why the last repair failed.
     pub failure: watch::Sender<Option<String>>,
 }
@@ -66,6 +66,7 @@ impl BridgeRepairer {
             self.repair(known).await?;
             if let Some(bridge) = &known.bridge {
                 bridge.restore_sysctls()?;
+                self.guard.sync(bridge).await?;
             }
             self.failure.send_replace(None);
             sleep(MIN_INTERVAL).await;
@@ -78,6 +79,7 @@ impl BridgeRepairer {
                 let Some(bridge) = &known.bridge else { continue };
                 bridge.restore_sysctls()?;
                 self.find_missing_ports(bridge, known.ports).await;
+                self.bind_running_sandboxes().await;
             }
         }
     }
@@ -94,9 +96,9 @@ impl BridgeRepairer {
             bridge.mac = earlier.mac;
         }
 
-        let socket = RouteSocket::open()?;
-        let wanted = bridge.clone();
-        let repair = small_code::spawn_blocking(move || wanted.repair(&socket)).await??;
+        let lock = self.guard.lock_aliases().await;
+        let repair = on_bridge(&bridge, PodBridge::repair).await?;
+        drop(lock);
         for change in &repair.changes {
             tracing::info!(%change, "repaired the pods' bridge");
         }
@@ -104,6 +106,25 @@ impl BridgeRepairer {
         bridge.mac = repair.mac.unwrap_or(bridge.mac);
         *known = Known { bridge: Some(bridge), ports: repair.ports };
         Ok(())
+    }
+
+    /// Covers the sandboxes that an earlier release started, and ports whose alias was cleared.
+    async fn bind_running_sandboxes(&self) {
+        if self.runtime.is_none() {
+            return;
+        }
+
+        for pod in self.workers.all_observed() {
+            let Some(sandbox) = pod.ready_sandbox() else { continue };
+            if let Err(error) = self.guard.bind(&sandbox.id, &sandbox.ips).await {
+                // It may have stopped meanwhile. The next check tries again.
+                tracing::info!(
+                    sandbox = sandbox.id,
+                    error = format!("{error:#}"),
+                    "failed to bind a sandbox's addresses to its port"
+                );
+            }
+        }
     }
 
     /// Looks into the sandboxes if there are more of them than ports.
@@ -143,13 +164,6 @@ impl BridgeRepairer {
 }
 
 async fn adopt_port(runtime: &dyn Runtime, bridge: &PodBridge, sandbox: &str) -> Result<PodPort> {
-    let info = runtime.sandbox_info(sandbox).await?;
-    let details: Value = serde_json::from_str(info.get("info").context("the runtime describes no sandbox")?)?;
-    let pid = details["pid"].as_u64().context("the sandbox has no process")?;
-    let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
-
-    let socket = RouteSocket::open()?;
-    let bridge = bridge.clone();
-    let adopt = move || -> Result<PodPort, LinkError> { bridge.adopt(&socket, &namespace) };
-    Ok(small_code::spawn_blocking(adopt).await??)
+    let namespace = open_network_namespace(runtime, sandbox).await?;
+    on_bridge(bridge, move |bridge, socket| bridge.adopt(socket, &namespace)).await
 }

@@ -17,13 +17,13 @@ use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-pub use bridge::{PodBridge, PodPort, Repair, mac_of};
+pub use bridge::{PodBridge, PodPort, PortOwner, Repair, mac_of};
 pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
 pub use primary::{HostAddress, Reach, host_addresses, primary_address};
 pub(crate) use primary::{is_internal, primary_address_of_any_family};
+use socket::LinkAddress;
 pub use socket::RouteSocket;
-pub(crate) use socket::is_floating;
-use socket::{LinkAddress, LinkDetails};
+pub(crate) use socket::{LinkDetails, is_floating};
 
 use crate::arp::MacAddress;
 use crate::notify::Watch;

@@ -65,7 +65,7 @@ pub trait Nft: Send + Sync {
     /// The table as `nft --json` prints it, or `None` if there is no such table.
     async fn list(&self, family: IpFamily, table: &str) -> Result<Option<Value>, NftError>;
 
-    /// Signals whenever another process changes one of these `ip`, `ip6` or `inet` tables. Bursts are coalesced;
+    /// Signals whenever another process changes one of these `ip`, `ip6`, `inet` or `bridge` tables. Bursts are coalesced;
     /// none is lost. Monitoring has started when this returns.
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError>;
 }

@@ -32,6 +32,7 @@ use crate::pod_evidence::PodEvidence;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
 use crate::podspec::PodCgroupNames;
+use crate::port_guard::PortGuard;
 use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
@@ -58,6 +59,7 @@ pub(crate) struct Kubelet {
     pub(super) evictions: EvictionCounts,
     pub(super) user_namespaced: UserNamespaceCounts,
     pub(super) cut_off_sandboxes: CutOffSandboxes,
+    pub(super) port_guard: Arc<PortGuard>,
     pub evidence: PodEvidence,
     pub pauser: PodPauser,
     pub(super) deleted_volumes: Arc<DeletedVolumes>,
@@ -98,6 +100,7 @@ impl Kubelet {
         let pauser =
             PodPauser::new(context.clone(), runtime.clone(), groups.clone(), config.data_dir.clone(), None);
         let limits = Limits { thresholds: config.pressure.thresholds.clone() };
+        let visible_runtime = config.managed_runtime().map(|_| runtime.clone());
 
         Self {
             deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),
@@ -112,6 +115,7 @@ impl Kubelet {
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
             cut_off_sandboxes: CutOffSandboxes::default(),
+            port_guard: Arc::new(PortGuard::new(config.paths(), visible_runtime, context.tasks.clone())),
             evidence: config.self_test.clone().unwrap_or_default().evidence,
             cpus: Arc::default(),
             devices: DeviceManager::new(context.clone(), &config),
@@ -292,6 +296,7 @@ impl Kubelet {
             dra: self.dra.clone(),
             user_namespaced: self.user_namespaced.clone(),
             pauser: self.pauser.clone(),
+            port_guard: if config.external_cni { None } else { Some(self.port_guard.clone()) },
             network_gate: config.network_gate.clone(),
             resolv_conf: config.resolv_conf.clone(),
             managed_runtime,

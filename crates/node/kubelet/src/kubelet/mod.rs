@@ -322,9 +322,11 @@ impl Kubelet {
             runtime: self.config.managed_runtime().map(|_| self.runtime.clone()),
             workers: self.workers.clone(),
             cut_off: self.cut_off_sandboxes.clone(),
+            guard: self.port_guard.clone(),
             failure: self.config.self_test.clone().unwrap_or_default().bridge_failure,
         };
         self.spawn(repairer.run());
+        self.spawn(self.port_guard.clone().keep_rules());
     }
 
     pub(crate) fn start_cpu_manager(&self) {

@@ -39,6 +39,7 @@ use crate::podspec::{
     ConfigError, check_hostname_length, dns_warnings, overhead_resources, pod_limits, sandbox_config,
     sandbox_resources,
 };
+use crate::port_guard::PortGuard;
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::standard_paths::cni::CniDirectories;
@@ -71,6 +72,8 @@ pub(crate) struct RuntimeManager {
     pub dra: Arc<DraManager>,
     pub user_namespaced: UserNamespaceCounts,
     pub pauser: PodPauser,
+    /// `None` if another CNI plugin provides the pod network.
+    pub port_guard: Option<Arc<PortGuard>>,
     pub network_gate: Option<Arc<dyn NetworkGate>>,
     /// The resolver configuration that pods inherit.
     pub resolv_conf: PathBuf,

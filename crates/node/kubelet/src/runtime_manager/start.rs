@@ -69,12 +69,22 @@ impl RuntimeManager {
         result
     }
 
-    async fn try_start(&self, pod: &Pod, container: &Container, start: &StartRequest) -> Result<(), Waiting> {
-        if let Some(gate) = &self.network_gate {
-            gate.wait(pod, &start.pod_ips)
-                .await
-                .map_err(|message| Waiting::new("NetworkNotReady", message))?;
+    /// No container runs before the packet rules for its pod exist.
+    async fn wait_for_network(&self, pod: &Pod, start: &StartRequest) -> Result<(), String> {
+        if let Some(guard) = &self.port_guard {
+            let bound = guard.bind(&start.sandbox, &start.pod_ips).await;
+            bound.map_err(|error| format!("failed to bind the pod's addresses to its port: {error:#}"))?;
         }
+        match &self.network_gate {
+            Some(gate) => gate.wait(pod, &start.pod_ips).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn try_start(&self, pod: &Pod, container: &Container, start: &StartRequest) -> Result<(), Waiting> {
+        self.wait_for_network(pod, start)
+            .await
+            .map_err(|message| Waiting::new("NetworkNotReady", message))?;
 
         let log_dir = self.paths.log_dir(pod);
         let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);

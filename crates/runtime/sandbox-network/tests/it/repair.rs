@@ -68,3 +68,23 @@ async fn no_bridge_is_created_for_a_node_without_pods() {
 
     assert_eq!(shell("ip link show type bridge").await, "");
 }
+
+#[tokio::test]
+async fn the_owner_in_a_ports_alias_is_read_and_survives_a_repair() {
+    let node = Node::new(DUAL_STACK).await;
+    node.attach(&node.pod("ours")).await;
+    let port = shell("ip -brief link show type veth | cut -d@ -f1").await.trim().to_owned();
+    let alias = "skiff-pods mtu=1400 owner=ours 0a:58:0a:2a:00:02 10.42.0.2 fd42::2";
+    shell(&format!("ip link set {port} alias '{alias}' && ip link delete skiff-pods")).await;
+
+    let bridge = PodBridge::new("skiff-pods", &["10.42.0.0/24".parse().unwrap()]);
+    let socket = RouteSocket::open().unwrap();
+    bridge.repair(&socket).unwrap();
+
+    let owner = &bridge.owners(&socket).unwrap()[&port];
+    assert_eq!(
+        format!("{} {} {:?}", owner.sandbox, owner.mac, owner.addresses),
+        "ours 0a:58:0a:2a:00:02 [10.42.0.2, fd42::2]"
+    );
+    assert!(shell("ip link show master skiff-pods").await.contains("mtu 1400"));
+}

@@ -1,8 +1,9 @@
 //! The bridge that pods are attached to: creating it, and repairing what other programs change.
 //!
 //! The ports of a deleted bridge cannot be told from other veths. So each port gets an alias while it is attached, which stays
-//! with it in the kernel, whichever runtime or CNI plugin created it.
+//! with it in the kernel, whichever runtime or CNI plugin created it. The alias also names the port's owner, once that is known.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
@@ -16,6 +17,7 @@ use crate::tunables::{restore_sysctl, set_ipv6_option};
 
 /// How the names of pods' ports begin, with the built-in runtime and with the bridge plugin.
 const PORT_PREFIX: &str = "veth";
+const OWNER_PREFIX: &str = " owner=";
 /// The other end of a port.
 const POD_INTERFACE: &str = "eth0";
 /// For a bridge that has lost its link-local address. The kernel looks for the receiver of a forwarded packet only from one.
@@ -52,6 +54,34 @@ pub enum PodPort {
     Deleted,
 }
 
+/// The sandbox behind a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortOwner {
+    /// The sandbox's ID.
+    pub sandbox: String,
+    /// The MAC address of its interface.
+    pub mac: MacAddress,
+    /// The addresses that it was given.
+    pub addresses: Vec<IpAddr>,
+}
+
+impl PortOwner {
+    /// What follows the mark in a port's alias.
+    fn to_suffix(&self) -> String {
+        let addresses: String = self.addresses.iter().map(|address| format!(" {address}")).collect();
+        format!("{OWNER_PREFIX}{} {}{addresses}", self.sandbox, self.mac)
+    }
+
+    fn from_alias(alias: &str) -> Option<Self> {
+        let mut words = alias.split_once(OWNER_PREFIX)?.1.split(' ');
+        Some(Self {
+            sandbox: words.next()?.to_owned(),
+            mac: MacAddress::parse(words.next()?)?,
+            addresses: words.filter_map(|word| word.parse().ok()).collect(),
+        })
+    }
+}
+
 /// What the kernel has.
 #[derive(Default)]
 struct Observed {
@@ -73,6 +103,15 @@ pub fn mac_of(address: IpAddr) -> MacAddress {
         }
     };
     MacAddress([0x0a, 0x58, a, b, c, d])
+}
+
+fn links_in(namespace: &File) -> Result<Vec<LinkDetails>, LinkError> {
+    let entered = in_namespace(namespace, RouteSocket::open);
+    entered.map_err(LinkError::during("enter a pod's network namespace"))??.links()
+}
+
+fn are_pair(port: &LinkDetails, interface: &LinkDetails) -> bool {
+    interface.peer == Some(port.index) && port.peer == Some(interface.index)
 }
 
 impl PodBridge {
@@ -123,6 +162,7 @@ impl PodBridge {
 
         self.enable_ipv6_if_needed(&observed.addresses)?;
         repair.changes = self.plan_repair(&observed);
+        self.filter(socket, &observed.links)?;
         socket.apply(&[self.plan_marks(&observed.links), repair.changes.clone()].concat())?;
 
         // A port needs no address, and must not take a pod for a router.
@@ -151,17 +191,13 @@ impl PodBridge {
 
     /// Marks the port of the pod with this network namespace, which may have been detached before it had a mark. Blocks.
     pub fn adopt(&self, socket: &RouteSocket, namespace: &File) -> Result<PodPort, LinkError> {
-        let entered = in_namespace(namespace, RouteSocket::open);
-        let pod_links = entered.map_err(LinkError::during("enter a pod's network namespace"))??.links()?;
+        let pod_links = links_in(namespace)?;
         let Some(interface) = pod_links.iter().find(|link| link.name == POD_INTERFACE) else {
             return Ok(PodPort::Deleted);
         };
 
         let is_its_port = |link: &LinkDetails| {
-            interface.peer == Some(link.index)
-                && link.peer == Some(interface.index)
-                && link.name.starts_with(PORT_PREFIX)
-                && link.master.is_none()
+            are_pair(link, interface) && link.name.starts_with(PORT_PREFIX) && link.master.is_none()
         };
         if let Some(port) = socket.links()?.into_iter().find(is_its_port)
             && self.marked_mtu(&port).is_none()
@@ -171,9 +207,65 @@ impl PodBridge {
         Ok(PodPort::Present)
     }
 
+    /// Makes the bridge pass its packets through the IP hooks, if it exists. The bridge plugin creates it without that. Blocks.
+    pub fn ensure_filtered(&self, socket: &RouteSocket) -> Result<(), LinkError> {
+        self.filter(socket, &socket.links()?)
+    }
+
+    /// Records the owner of the port that leads into a sandbox's network namespace. A port keeps its first owner, which was
+    /// recorded before any container could change that namespace. Blocks.
+    pub fn record_owner(
+        &self,
+        socket: &RouteSocket,
+        namespace: &File,
+        sandbox: &str,
+        addresses: &[IpAddr],
+    ) -> Result<PodPort, LinkError> {
+        let pod_links = links_in(namespace)?;
+        let links = socket.links()?;
+        for port in self.ports(&links) {
+            let Some(interface) = pod_links.iter().find(|interface| are_pair(port, interface)) else {
+                continue;
+            };
+            let Some(mac) = interface.mac else { continue };
+            if PortOwner::from_alias(&port.alias).is_none() {
+                let owner = PortOwner { sandbox: sandbox.to_owned(), mac, addresses: addresses.to_vec() };
+                let mtu = self.marked_mtu(port).unwrap_or(port.mtu);
+                let alias = format!("{}{mtu}{}", self.mark_prefix(), owner.to_suffix());
+                socket.apply(&[Change::SetAlias(port.name.clone(), alias)])?;
+            }
+            return Ok(PodPort::Present);
+        }
+        Ok(PodPort::Deleted)
+    }
+
+    /// The recorded owners, by the names of their ports. Blocks.
+    pub fn owners(&self, socket: &RouteSocket) -> Result<BTreeMap<String, PortOwner>, LinkError> {
+        let mut owners = BTreeMap::new();
+        for port in self.ports(&socket.links()?) {
+            if let Some(owner) = PortOwner::from_alias(&port.alias) {
+                owners.insert(port.name.clone(), owner);
+            }
+        }
+        Ok(owners)
+    }
+
+    fn filter(&self, socket: &RouteSocket, links: &[LinkDetails]) -> Result<(), LinkError> {
+        if self.find(links).is_some_and(|bridge| bridge.is_unfiltered_bridge) {
+            socket.apply(&[Change::FilterBridge(self.name.clone())])?;
+        }
+        Ok(())
+    }
+
     fn create(&self, socket: &RouteSocket) -> Result<(), LinkError> {
-        // Without an address of its own, a bridge takes the lowest of its ports', which changes under the pods.
-        socket.apply(&[Change::AddBridge(self.name.clone()), Change::SetMac(self.name.clone(), self.mac)])?;
+        let name = || self.name.clone();
+        socket.apply(&[
+            Change::AddBridge(name()),
+            // Without an address of its own, a bridge takes the lowest of its ports', which changes under the pods.
+            Change::SetMac(name(), self.mac),
+            // Services and NetworkPolicy apply between the pods of one node too.
+            Change::FilterBridge(name()),
+        ])?;
         // A pod must not become the host's router (CVE-2020-10749).
         set_ipv6_option(&self.name, "accept_ra", 0)?;
         // Packets are not forwarded to a new neighbour while the link-local address is tentative.
@@ -197,7 +289,7 @@ impl PodBridge {
     }
 
     fn marked_mtu(&self, link: &LinkDetails) -> Option<u32> {
-        link.alias.strip_prefix(&self.mark_prefix())?.parse().ok()
+        link.alias.strip_prefix(&self.mark_prefix())?.split(' ').next()?.parse().ok()
     }
 
     fn ports<'a>(&'a self, links: &'a [LinkDetails]) -> impl Iterator<Item = &'a LinkDetails> {

@@ -7,7 +7,7 @@ use std::{fmt, io};
 use ipnet::IpNet;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo};
-use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
+use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkHeader, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
@@ -76,6 +76,8 @@ impl BridgedVeth {
 pub enum Change {
     /// Creates a bridge, unless a link has that name.
     AddBridge(String),
+    /// Passes the packets that cross a bridge through the IP hooks, whatever the host does for other bridges.
+    FilterBridge(String),
     /// Creates a dummy link, unless a link has that name.
     AddDummy(String),
     /// Creates a veth pair.
@@ -169,6 +171,7 @@ impl Change {
 
         Ok(match self {
             Self::AddBridge(name) => create(LinkBridge::new(name).down().build()),
+            Self::FilterBridge(name) => (filter_bridge(name), 0),
             Self::AddDummy(name) => create(LinkDummy::new(name).build()),
             Self::AddVeth { name, peer, peer_pid } => {
                 let other = LinkUnspec::new_with_name(peer).setns_by_pid(*peer_pid).build();
@@ -216,12 +219,8 @@ impl Change {
                     route_builder(*net).kind(RouteType::Local).scope(RouteScope::Host).table_id(LOCAL_TABLE);
                 replace(Message::NewRoute(local.output_interface(index("lo")?).build()))
             }
-            Self::ReplaceUnreachableRoute(net) => {
-                replace(Message::NewRoute(route_builder(*net).kind(RouteType::Unreachable).build()))
-            }
-            Self::DeleteUnreachableRoute(net) => {
-                delete_route(route_builder(*net).kind(RouteType::Unreachable))
-            }
+            Self::ReplaceUnreachableRoute(net) => replace(Message::NewRoute(unreachable_route(*net).build())),
+            Self::DeleteUnreachableRoute(net) => delete_route(unreachable_route(*net)),
             Self::ReplaceNeighbour(name, entry) => {
                 replace(Message::NewNeighbour(neighbour_message(index(name)?, entry)))
             }
@@ -290,6 +289,13 @@ fn open_port(port: u32) -> Message {
     Message::NewLink(LinkBridgePort::new(port).hairpin(true).isolated(false).build())
 }
 
+/// As for a port, the request is `RTM_NEWLINK`. The builder would also bring the bridge up.
+fn filter_bridge(name: &str) -> Message {
+    let mut link = LinkBridge::new(name).nf_call_iptables(true).nf_call_ip6tables(true).build();
+    link.header = LinkHeader::default();
+    Message::NewLink(link)
+}
+
 fn vxlan_message(name: &str, mac: MacAddress, mtu: u32, id: u32, local: IpAddr, port: u16) -> LinkMessage {
     let vxlan = LinkVxlan::new(name, id).address(mac.0.into()).mtu(mtu).port(port).learning(false);
     match local {
@@ -306,6 +312,10 @@ fn route_builder(net: IpNet) -> RouteMessageBuilder {
     header.destination_prefix_length = net.prefix_len();
     attributes.push(RouteAttribute::Destination(net.addr().into()));
     builder
+}
+
+fn unreachable_route(net: IpNet) -> RouteMessageBuilder {
+    route_builder(net).kind(RouteType::Unreachable)
 }
 
 fn gateway_route(route: &Route, link: u32, protocol: u8) -> RouteMessageBuilder {
@@ -343,6 +353,9 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AddBridge(name) => write!(f, "link add {name} type bridge"),
+            Self::FilterBridge(name) => {
+                write!(f, "link set {name} type bridge nf_call_iptables 1 nf_call_ip6tables 1")
+            }
             Self::AddDummy(name) => write!(f, "link add {name} type dummy"),
             Self::AddVeth { name, peer, peer_pid } => {
                 write!(f, "link add {name} type veth peer name {peer} netns {peer_pid}")

@@ -34,12 +34,15 @@ const IFLA_LINKINFO: u16 = 18;
 const IFLA_INFO_KIND: u16 = 1;
 /// `IFLA_ADDRESS`, `IFLA_IFNAME`, `IFLA_MTU`, `IFLA_LINK`, `IFLA_MASTER` and `IFLA_IFALIAS`.
 const USED_LINK_ATTRIBUTES: [u16; 6] = [1, 3, 4, 5, 10, 20];
+const IFLA_INFO_DATA: u16 = 2;
+const IFLA_BR_NF_CALL_IPTABLES: u16 = 36;
+const IFLA_BR_NF_CALL_IP6TABLES: u16 = 37;
 const IFLA_INFO_SLAVE_DATA: u16 = 5;
 const IFLA_BRPORT_MODE: u16 = 4;
 const IFLA_BRPORT_ISOLATED: u16 = 33;
 
 #[derive(Default)]
-pub(super) struct LinkDetails {
+pub(crate) struct LinkDetails {
     pub index: u32,
     pub name: String,
     pub up: bool,
@@ -54,6 +57,8 @@ pub(super) struct LinkDetails {
     pub peer: Option<u32>,
     /// Whether it is as after [`Change::OpenPort`].
     pub is_open_port: bool,
+    /// Whether it is a bridge that lacks [`Change::FilterBridge`].
+    pub is_unfiltered_bridge: bool,
     /// Empty unless the link is a VXLAN device.
     pub vxlan: Vec<InfoVxlan>,
 }
@@ -162,7 +167,7 @@ impl RouteSocket {
         Ok(self.links()?.into_iter().filter(|link| link.up).map(|link| link.name).collect())
     }
 
-    pub(super) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
+    pub(crate) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
         let request = Message::GetLink(LinkMessage::default());
         self.dump("list links", &request, &[AddressFamily::Unspec], decode_link)
     }
@@ -266,6 +271,7 @@ fn decode_link(body: &[u8]) -> Result<LinkDetails, DecodeError> {
         up: header.flags.contains(LinkFlags::Up),
         is_running: header.flags.contains(LinkFlags::Running),
         is_open_port: is_open_port(&body[LINK_HEADER_BYTES..]),
+        is_unfiltered_bridge: is_unfiltered_bridge(&body[LINK_HEADER_BYTES..]),
         ..LinkDetails::default()
     };
 
@@ -304,6 +310,15 @@ fn is_open_port(attributes: &[u8]) -> bool {
     let port = netlink::find_attribute(info, IFLA_INFO_SLAVE_DATA).unwrap_or_default();
     let is_set = |flag| netlink::find_attribute(port, flag) == Some(&[1]);
     is_set(IFLA_BRPORT_MODE) && !is_set(IFLA_BRPORT_ISOLATED)
+}
+
+/// A kernel that cannot filter bridges reports neither option.
+fn is_unfiltered_bridge(attributes: &[u8]) -> bool {
+    let info = netlink::find_attribute(attributes, IFLA_LINKINFO).unwrap_or_default();
+    let options = netlink::find_attribute(info, IFLA_INFO_DATA).unwrap_or_default();
+    let is_off = |option| netlink::find_attribute(options, option) == Some(&[0]);
+    netlink::find_attribute(info, IFLA_INFO_KIND) == Some(b"bridge\0")
+        && (is_off(IFLA_BR_NF_CALL_IPTABLES) || is_off(IFLA_BR_NF_CALL_IP6TABLES))
 }
 
 /// Whether a notification is about a floating address, which is renewed all the time.

@@ -52,6 +52,7 @@ pub enum Verdict {
 
 const INET: u8 = 1;
 const IPV4: u8 = 2;
+const BRIDGE: u8 = 7;
 const IPV6: u8 = 10;
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 0x10;
@@ -189,7 +190,7 @@ fn put_nft_message(
 pub struct TableEvent {
     /// The sender: a [`Connection::port`], or the PID of a program that opens one socket.
     pub by: u32,
-    /// The table of the `ip`, `ip6` or `inet` family.
+    /// The table of the `ip`, `ip6`, `inet` or `bridge` family.
     pub table: String,
 }
 
@@ -206,7 +207,7 @@ impl Monitor {
         Ok(Self { socket: crate::process::register_readable(socket)?, buffer: vec![0; 1 << 17] })
     }
 
-    /// The next changes of tables of the `ip`, `ip6` or `inet` family; `None` when some were lost.
+    /// The next changes of tables of the `ip`, `ip6`, `inet` or `bridge` family; `None` when some were lost.
     pub async fn next(&mut self) -> io::Result<Option<Vec<TableEvent>>> {
         let Self { socket, buffer } = self;
         let mut read = |socket: &OwnedFd| Ok(rustix::net::recv(socket, &mut *buffer, RecvFlags::DONTWAIT)?.0);
@@ -225,7 +226,7 @@ fn parse_table_events(bytes: &[u8]) -> Vec<TableEvent> {
 fn parse_table_event(message: Message<'_>) -> Option<TableEvent> {
     let ([family, ..], rest) = message.body.split_first_chunk::<4>()?;
     let is_about_table = message.kind >> 8 == SUBSYSTEM && message.kind != NEW_GENERATION;
-    if !is_about_table || ![IPV4, IPV6, INET].contains(family) {
+    if !is_about_table || ![IPV4, IPV6, INET, BRIDGE].contains(family) {
         return None;
     }
 
@@ -244,7 +245,7 @@ mod tests {
         let mut bytes = Vec::new();
         for (kind, family, table) in [
             (NEW_ELEMENTS, IPV4, "proxy"),
-            (NEW_ELEMENTS, 7, "bridge"),
+            (NEW_ELEMENTS, 3, "arp"),
             (SUBSYSTEM << 8 | 15, IPV4, "generation"),
         ] {
             put_nft_message(&mut bytes, kind, 0, 7, family, 0, |out| {

@@ -6,6 +6,7 @@
 set -eu
 runtime=${1%-*}
 driver=${1#*-}
+if [ "$driver" = cgroupfs ]; then proxy_mode=ipvs; else proxy_mode=nftables; fi
 data=/data
 # Only the machine that follows power-cut.sh has it.
 disk=/dev/nvme0n1
@@ -111,6 +112,31 @@ check_builtin_runtime() {
   is "$container/cpu.max" '70000 100000'
 }
 
+# This shell prefers its own applets to the programs in PATH.
+stranger() { /usr/bin/nsenter --net=/run/netns/stranger "$@"; }
+stranger_reaches() { stranger busybox nc -w 5 "$1" "$2" </dev/null; }
+
+check_what_a_stranger_reaches() {
+  step "with $proxy_mode, a machine that is no node reaches only what is published"
+  [ -e /var/run ] || ln -s /run /var/run
+  /usr/sbin/ip netns add stranger
+  /usr/sbin/ip link add stranger up master "node-$driver" type veth peer name eth0 netns stranger
+  printf 'link set eth0 up\naddress add 172.30.0.9/24 dev eth0\nroute add default via 172.30.0.2\n' | stranger /usr/sbin/ip -batch -
+  $kubectl create service nodeport limited --tcp 8080 --node-port 30080 --validate=false
+  until_true 240 'the node port is reached' stranger_reaches 172.30.0.2 30080
+
+  for target in "$($kubectl get pod limited -o jsonpath='{.status.podIP}'):8080" 10.43.0.10:53 \
+    "$($kubectl get service limited -o jsonpath='{.spec.clusterIP}'):8080"; do
+    until_true 60 "the node reaches $target" sh -c "busybox nc -w 5 ${target%:*} ${target#*:} </dev/null"
+    if stranger_reaches "${target%:*}" "${target#*:}"; then echo "the stranger reaches $target" && return 1; fi
+  done
+
+  step "the pod is bound to its port, and the node's br_netfilter leaves other bridges alone"
+  nft list table bridge skiff-pod-addresses | grep -q 'jump frames'
+  is /sys/class/net/skiff-pods/bridge/nf_call_iptables 1
+  is /proc/sys/net/bridge/bridge-nf-call-iptables 0
+}
+
 [ "$(pidof systemd)" = 1 ] || [ "$driver" != systemd ]
 mkdir -p $data
 if [ "$1" = builtin-systemd ]; then
@@ -136,7 +162,7 @@ YAML
 
 step 'the server starts'
 setsid skiff server --data-dir $data --node-ip 172.30.0.2 --node-name vm --kubelet-arg config=/run/kubelet.yaml \
-  --container-runtime "$runtime" >/run/server.log 2>&1 </dev/null &
+  --container-runtime "$runtime" --kube-proxy-arg proxy-mode=$proxy_mode >/run/server.log 2>&1 </dev/null &
 until_true 240 'the API server is ready' answers
 step 'the node becomes ready'
 $kubectl wait --for=create node/vm --timeout=240s
@@ -146,13 +172,13 @@ step 'a pod with limits runs'
 $kubectl apply --validate=false -f - <<'YAML'
 apiVersion: v1
 kind: Pod
-metadata: {name: limited}
+metadata: {name: limited, labels: {app: limited}}
 spec:
   terminationGracePeriodSeconds: 1
   containers:
   - name: main
     image: skiff.local/busybox:1.35
-    command: [sleep, "100000"]
+    command: [httpd, -f, -p, "8080"]
     resources:
       requests: {cpu: 250m, memory: 32Mi}
       limits: {cpu: 500m, memory: 64Mi}
@@ -181,6 +207,8 @@ else
 fi
 [ "$(cat $all/memory.max)" != max ] || { echo 'pods may use what the system reserves'; exit 1; }
 limits
+
+check_what_a_stranger_reaches
 
 step 'the kernel ends what takes more memory than its limit'
 $kubectl wait --for=jsonpath='{.status.phase}'=Failed pod/greedy --timeout=240s

@@ -5,23 +5,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use host::ip_family::IpFamily;
-use host::links::Reach;
-use host::network::node_sysctls;
+use host::network::bridge_filter_sysctl;
 use host::tunables::sysctl;
 
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, Runtime};
-
-/// The state of the machine in one IP family.
-#[derive(Debug, Default)]
-struct Machine {
-    forwards: bool,
-    filters_bridges: bool,
-    /// The bridges that join at least two links, and are not a pod network's.
-    bridges: BTreeSet<String>,
-    /// The links that lead to other hosts.
-    uplinks: BTreeSet<String>,
-}
 
 pub fn check(node: &Node) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -29,12 +17,13 @@ pub fn check(node: &Node) -> Vec<Finding> {
         let is_v4 = family == IpFamily::V4;
         let mut ranges = node.pod_cidrs.iter().chain(&node.service_cidrs).peekable();
         let is_used = if ranges.peek().is_none() { is_v4 } else { ranges.any(|cidr| cidr.is_v4() == is_v4) };
-        if !is_used {
+        // Skiff's own pod network filters only its own bridge. The sysctl is absent until br_netfilter is loaded.
+        if !is_used || node.cni_plugins.is_some() || matches!(sysctl(bridge_filter_sysctl(family)), Ok(1)) {
             continue;
         }
 
-        match read_machine(family) {
-            Ok(machine) => findings.extend(find_effects(&machine, family)),
+        match read_bridges(Path::new("/sys/class/net")) {
+            Ok(bridges) => findings.extend(find_filtered_guests(&bridges, family)),
             Err(error) => findings.push(Finding::unknown(format!("cannot list the links: {error}"))),
         }
     }
@@ -46,19 +35,7 @@ pub fn check(node: &Node) -> Vec<Finding> {
     or_passed(findings, "the node's settings are not known to affect other programs or networks")
 }
 
-fn read_machine(family: IpFamily) -> anyhow::Result<Machine> {
-    // The second is absent until br_netfilter is loaded.
-    let [forwards, filters_bridges] = node_sysctls(family).map(|name| matches!(sysctl(name), Ok(1)));
-
-    let mut uplinks = BTreeSet::new();
-    for one in host::links::host_addresses()? {
-        if IpFamily::of(one.address) == family && one.reach != Reach::Host {
-            uplinks.insert(one.link);
-        }
-    }
-    Ok(Machine { forwards, filters_bridges, bridges: read_bridges(Path::new("/sys/class/net"))?, uplinks })
-}
-
+/// The bridges that join at least two links, and are not a pod network's.
 fn read_bridges(links: &Path) -> std::io::Result<BTreeSet<String>> {
     let mut bridges = BTreeSet::new();
     for link in offload::fs::read_dir(links)? {
@@ -73,38 +50,21 @@ fn read_bridges(links: &Path) -> std::io::Result<BTreeSet<String>> {
     Ok(bridges)
 }
 
-fn find_effects(machine: &Machine, family: IpFamily) -> Vec<Finding> {
-    let [forwarding, bridge_filter] = node_sysctls(family).map(|name| name.replace('/', "."));
+fn find_filtered_guests(bridges: &BTreeSet<String>, family: IpFamily) -> Option<Finding> {
+    let first = bridges.first()?;
+    let name = bridge_filter_sysctl(family).replace('/', ".");
     let iptables = family.select("iptables", "ip6tables");
-    let list = |names: &BTreeSet<String>| names.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
+    let all = bridges.iter().map(String::as_str).collect::<Vec<_>>().join(", ");
 
-    let mut findings = Vec::new();
-    if !machine.filters_bridges
-        && let Some(first) = machine.bridges.first()
-    {
-        findings.push(Finding::warning(
-            format!(
-                "a node sets {bridge_filter} to 1, so the host's forwarding and NAT rules will apply to the guests \
-                 on {}",
-                list(&machine.bridges)
-            ),
-            format!("If a firewall drops forwarded packets, admit theirs: {iptables} -I FORWARD -i {first} -o {first} -j ACCEPT"),
-        ));
-    }
-
-    let mut uplinks = machine.uplinks.iter();
-    if !machine.forwards
-        && let Some((first, second)) = uplinks.next().zip(uplinks.next())
-    {
-        findings.push(Finding::warning(
-            format!(
-                "a node sets {forwarding} to 1, so this machine will route between the networks on {}",
-                list(&machine.uplinks)
-            ),
-            format!("If they must stay apart, drop each direction: {iptables} -I FORWARD -i {first} -o {second} -j DROP"),
-        ));
-    }
-    findings
+    Some(Finding::warning(
+        format!(
+            "with another CNI plugin, a node sets {name} to 1, so the host's forwarding and NAT rules will apply to the \
+             guests on {all}"
+        ),
+        format!(
+            "If a firewall drops forwarded packets, admit theirs: {iptables} -I FORWARD -i {first} -o {first} -j ACCEPT"
+        ),
+    ))
 }
 
 /// For a host on which SELinux is enforcing. Another runtime has a configuration of its own.
@@ -126,22 +86,15 @@ fn find_unconfined_pods(runtime: &Runtime) -> Option<Finding> {
 mod tests {
     use super::*;
 
-    fn messages(machine: &Machine) -> Vec<String> {
-        find_effects(machine, IpFamily::V4).into_iter().map(|finding| finding.message).collect()
-    }
-
     #[test]
-    fn only_a_setting_that_will_change_and_has_a_neighbour_is_reported() {
-        let names = |all: &[&str]| all.iter().map(|name| (*name).to_owned()).collect();
-        assert_eq!(messages(&Machine { uplinks: names(&["eth0"]), ..Machine::default() }), [""; 0]);
+    fn filtering_all_bridges_is_reported_only_if_there_are_guests() {
+        assert!(find_filtered_guests(&BTreeSet::new(), IpFamily::V4).is_none());
 
-        let shared =
-            Machine { bridges: names(&["vmbr0"]), uplinks: names(&["eth0", "eth1"]), ..Machine::default() };
-        let found = messages(&shared);
-        assert!(found[0].contains("net.bridge.bridge-nf-call-iptables") && found[0].ends_with("vmbr0"));
-        assert!(found[1].contains("net.ipv4.ip_forward") && found[1].ends_with("eth0, eth1"));
-
-        assert_eq!(messages(&Machine { forwards: true, filters_bridges: true, ..shared }), [""; 0]);
+        let found =
+            find_filtered_guests(&BTreeSet::from(["vmbr0".to_owned()]), IpFamily::V4).expect("a warning");
+        assert!(
+            found.message.contains("net.bridge.bridge-nf-call-iptables") && found.message.ends_with("vmbr0")
+        );
     }
 
     #[test]

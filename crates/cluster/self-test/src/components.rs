@@ -1,7 +1,6 @@
 //! What the node's own processes and components keep failing at.
 
 use host::ip_family::IpFamily;
-use host::network::node_sysctls;
 use host::tunables::sysctl;
 use pod_rules::node_problems::{PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM};
 
@@ -45,16 +44,15 @@ pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
 
     for cidr in &node.settings.pod_cidrs {
         let family = if cidr.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
-        for name in node_sysctls(family) {
-            if sysctl(name).is_ok_and(|value| value == 1) {
-                continue;
-            }
-
-            let name = name.replace('/', ".");
-            let message = format!("{name} is off and cannot be restored, so pods do not reach Services");
-            let remedy = format!("Run `sysctl -w {name}=1`, and stop the program that turns it off.");
-            findings.push(Finding::new(POD_NETWORK_PROBLEM, "SysctlNotRestored", &message, &remedy));
+        let name = host::forwarding::sysctl_name(family);
+        if sysctl(name).is_ok_and(|value| value == 1) {
+            continue;
         }
+
+        let name = name.replace('/', ".");
+        let message = format!("{name} is off and cannot be restored, so pods do not reach Services");
+        let remedy = format!("Run `sysctl -w {name}=1`, and stop the program that turns it off.");
+        findings.push(Finding::new(POD_NETWORK_PROBLEM, "SysctlNotRestored", &message, &remedy));
     }
     findings
 }

@@ -28,7 +28,7 @@ const AGENT_COPY: &str = "agent/cluster-settings.json";
 const RECORD: &str = "server/cluster-settings.json";
 const COPY_FORMAT: u64 = 1;
 /// The shared flags. The flags in one group are alternatives. No other flag is ever taken from the ConfigMap.
-const SHARED_FLAGS: [&[&str]; 9] = [
+const SHARED_FLAGS: [&[&str]; 10] = [
     &["cluster-cidr"],
     &["service-cidr"],
     &["cluster-dns"],
@@ -38,9 +38,12 @@ const SHARED_FLAGS: [&[&str]; 9] = [
     &[EXTERNAL_IP],
     &["disable-kube-proxy"],
     &[STORAGE_PATH],
+    &[ROUTED_CLIENTS],
 ];
 /// May differ between nodes.
 const STORAGE_PATH: &str = "default-local-storage-path";
+/// May differ between nodes too.
+const ROUTED_CLIENTS: &str = "allow-routing-from";
 const EXTERNAL_IP: &str = "flannel-external-ip";
 /// `ADDRESS:PORT`. Agents have no such flag; they only keep Services off it.
 const VIP: &str = "control-plane-vip";
@@ -106,6 +109,8 @@ impl ClusterSettings {
     /// The flags of a server, completed by the settings of the cluster that it joined.
     pub fn adopt<T: Args>(own: &Recorded<T>, mut values: BTreeMap<String, String>) -> Result<Recorded<T>> {
         values.retain(|_, value| !value.is_empty());
+        // A server remembers what it adopts, and would open the cluster again after the flag was removed everywhere.
+        values.remove(ROUTED_CLIENTS);
         own.with(Self(values).compare_with(own).arguments)
             .context("this version cannot use the cluster's settings")
     }
@@ -291,7 +296,7 @@ impl ClusterSettings {
                     continue;
                 }
 
-                if own.is_given(name) && name != STORAGE_PATH {
+                if own.is_given(name) && ![STORAGE_PATH, ROUTED_CLIENTS].contains(&name) {
                     conflicts.push(format!(
                         "--{name} is {} on this node, but {} on the server; remove the flag to use the server's setting",
                         own.value(name).unwrap_or_default(),

@@ -46,6 +46,8 @@ pub struct Config {
     pub bridge: &'static str,
     /// Normally [`crate::BRIDGE_SYSCTLS`].
     pub bridge_sysctls: PathBuf,
+    /// The bridges that pods may be on.
+    pub filtered_bridges: host::network::FilteredBridges,
     /// An empty file that exists while the cluster has policies. After a reboot it keeps containers from starting
     /// before the rules are back.
     pub marker: Option<PathBuf>,
@@ -213,7 +215,8 @@ impl Controller {
     }
 
     async fn apply(&mut self) -> Result<(), Error> {
-        let bridge_filtering = kernel::enable_bridge_filtering(&self.config.bridge_sysctls).await;
+        let bridge_filtering =
+            kernel::enable_bridge_filtering(&self.config.bridge_sysctls, self.config.filtered_bridges).await;
         if let Err(error) = &bridge_filtering {
             self.warn(format!(
                 "br_netfilter is unavailable, so isolated pods are cut off from all other pods of this node: {error}"

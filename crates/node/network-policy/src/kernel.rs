@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use host::ip_family::IpFamily;
+use host::network::{FilteredBridges, load_bridge_filter};
 use host::nft::conntrack::{self, Flow};
 use host::nft::{Nft, NftError, NftProgram};
-use host::process::{self, Command, LinuxRunner, ProcessError, Runner};
-use offload::PathExt;
+use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use small_code::CollectBTree;
 
 use crate::plan::Plan;
@@ -78,16 +78,15 @@ pub(crate) async fn set_forbidden_marker(nft: &NftProgram, is_present: bool) -> 
     Ok(nft.apply(&script).await?)
 }
 
-/// Makes bridged packets traverse the IP hooks.
-pub(crate) async fn enable_bridge_filtering(sysctls: &Path) -> anyhow::Result<()> {
-    if !sysctls.is_present() {
-        process::run("modprobe", &["br_netfilter"]).await?;
-    }
+/// Makes bridged packets traverse the IP hooks. Skiff's own bridge has an option for that, and needs only the module.
+pub(crate) async fn enable_bridge_filtering(sysctls: &Path, bridges: FilteredBridges) -> anyhow::Result<()> {
+    load_bridge_filter().await?;
 
     for name in ["bridge-nf-call-iptables", "bridge-nf-call-ip6tables"] {
         let path = sysctls.join(name);
         let failed = |error: io::Error| anyhow::anyhow!("{}: {error}", path.display());
-        if offload::fs::read_to_string(&path).map_err(failed)?.trim() != "1" {
+        let value = offload::fs::read_to_string(&path).map_err(failed)?;
+        if bridges == FilteredBridges::All && value.trim() != "1" {
             offload::fs::write(&path, "1").map_err(failed)?;
         }
     }

@@ -37,12 +37,18 @@ pub struct Config {
 }
 
 /// Keeps the rules in place until shutdown, and leaves them. Failed syncs are retried.
-pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
+pub async fn run(
+    context: Context,
+    mut config: Config,
+    service_cidrs: Option<Informer<ServiceCIDR>>,
+) -> Result<(), NftError> {
     let mut monitor = TableMonitor::start(TABLE, context.tasks.clone())?;
     let configured = config.services.clone();
     let changed = Arc::new(Notify::new());
-    let service_cidrs =
-        if configured.is_empty() { None } else { Some(follow_service_cidrs(&context, changed.clone())) };
+    if let Some(service_cidrs) = &service_cidrs {
+        let changed = changed.clone();
+        service_cidrs.on_change(move |_| changed.notify_one());
+    }
 
     let follow = async {
         let mut backoff = RETRY;
@@ -66,15 +72,16 @@ pub async fn run(context: Context, mut config: Config) -> Result<(), NftError> {
     Ok(())
 }
 
-fn follow_service_cidrs(context: &Context, changed: Arc<Notify>) -> Informer<ServiceCIDR> {
+pub(crate) fn follow_service_cidrs(context: &Context) -> Informer<ServiceCIDR> {
     let api = Api::all(context.client.clone());
-    let informer = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
-    informer.on_change(move |_| changed.notify_one());
-    informer
+    Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default())
 }
 
 /// The configured Service CIDRs and those of the ServiceCIDR objects, without overlaps.
-fn with_added_cidrs(configured: &[IpNet], objects: impl Iterator<Item = Arc<ServiceCIDR>>) -> Vec<IpNet> {
+pub(crate) fn with_added_cidrs(
+    configured: &[IpNet],
+    objects: impl Iterator<Item = Arc<ServiceCIDR>>,
+) -> Vec<IpNet> {
     let mut all = configured.to_vec();
     for object in objects {
         let cidrs = object.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());

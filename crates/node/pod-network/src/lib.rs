@@ -1,8 +1,11 @@
 //! The pod network between nodes. Node objects become a plan (pure), and the difference to the kernel's state is
 //! applied. Entries that others delete are restored; those of a deleted Node are removed.
 //!
+//! [`access`] decides which machines reach it.
+//!
 //! Deliberately absent: pod addresses and the node's bridge (the kubelet's job), and NAT (kube-proxy's).
 
+pub mod access;
 pub mod difference;
 pub mod firewall;
 mod kernel;
@@ -111,12 +114,21 @@ pub enum Error {
 /// Runs until shutdown. Routes and device stay, since pods keep running. `context` may read all Nodes; `own` may
 /// annotate this one.
 pub async fn run(context: Context, own: kube::Client, config: Config) -> Result<(), Error> {
-    let nodes: Informer<Node> = Informer::start(
-        &context.tasks,
-        context.shutdown.clone(),
-        Api::all(context.client.clone()),
-        Selection::default(),
-    );
+    let nodes = follow_nodes(&context);
+    run_with(context, nodes, own, config).await
+}
+
+fn follow_nodes(context: &Context) -> Informer<Node> {
+    let api = Api::all(context.client.clone());
+    Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default())
+}
+
+async fn run_with(
+    context: Context,
+    nodes: Informer<Node>,
+    own: kube::Client,
+    config: Config,
+) -> Result<(), Error> {
     let changed = Arc::new(Notify::new());
     let notify = changed.clone();
     nodes.on_change(move |_| notify.notify_one());

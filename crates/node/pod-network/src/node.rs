@@ -1,16 +1,21 @@
-//! The network of an agent: routes for the cluster's CIDRs, the overlay to other nodes, and the host's firewall.
+//! The network of an agent: routes for the cluster's CIDRs, the overlay to other nodes, who may reach them, and the host's
+//! firewall.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
-use api_client::Context;
+use api_client::{Api, Context};
 use host::ip_family::IpFamily;
 use host::links::{self, LinkError, Monitor};
-use host::network::{NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node, restore_sysctls};
+use host::network::{
+    FilteredBridges, NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node_with,
+    restore_sysctls,
+};
 use host::nft::{NftError, NftProgram};
 use host::tunables::keep_sysctls;
 use tokio::sync::watch;
 
+use crate::access::{self, Access, Clients};
 use crate::plan::{Backend, Mode, pod_mtu};
 use crate::wireguard::{self, Tunnel, TunnelError};
 use crate::{Config, firewall};
@@ -43,8 +48,11 @@ pub enum NodeNetworkError {
 pub struct NodeNetwork {
     /// The link that has the node's primary address.
     pub link: String,
+    /// The bridges on which Services and NetworkPolicy must apply.
+    pub filtered_bridges: FilteredBridges,
     /// `None` if another CNI plugin provides the pod network.
     overlay: Option<Config>,
+    access: Access,
     firewall: firewall::Config,
     ranges: NodeRanges,
 }
@@ -58,6 +66,7 @@ impl NodeNetwork {
         addresses: &[IpAddr],
         mut ranges: NodeRanges,
         bridge: &'static str,
+        clients: Clients,
     ) -> Result<Self, NodeNetworkError> {
         let pods = parse_cidrs(&ranges.pods)?;
         let services = parse_cidrs(&ranges.services)?;
@@ -73,9 +82,22 @@ impl NodeNetwork {
                 None
             }
         };
-        prepare_node(&ranges).await?;
 
         let nft = NftProgram::new(Default::default());
+        let settings = access::Settings {
+            mode: backend.mode,
+            bridge,
+            addresses: addresses.to_vec(),
+            direct_links: overlay.as_ref().map(direct_links).unwrap_or_default(),
+            pods: pods.clone(),
+            services: services.clone(),
+            clients,
+        };
+        let access = Access::install(settings, &nft).await.map_err(NetworkError::from)?;
+
+        let filtered_bridges = if overlay.is_some() { FilteredBridges::Own } else { FilteredBridges::All };
+        prepare_node_with(&ranges, filtered_bridges).await?;
+
         match &mut overlay {
             Some(config) if config.mode == Mode::WireGuard => {
                 let settings = wireguard::Settings {
@@ -92,7 +114,9 @@ impl NodeNetwork {
 
         Ok(Self {
             link,
+            filtered_bridges,
             overlay,
+            access,
             firewall: firewall::Config { bridge, families, services, dns: ranges.local.clone() },
             ranges,
         })
@@ -115,27 +139,57 @@ impl NodeNetwork {
 
     /// Runs until shutdown. `context` may read all Nodes; `node_client` may annotate this one.
     pub async fn run(self, context: Context, node_client: kube::Client) -> Result<(), NodeNetworkError> {
+        let Self { overlay, access, ranges, .. } = &self;
+        let nft = NftProgram::new(context.tasks.clone());
+        let service_cidrs = firewall::follow_service_cidrs(&context);
+        let nodes = overlay.as_ref().map(|_| crate::follow_nodes(&context));
+
         let guard = keep_guard(self.tunnel().cloned(), context.clone());
-        let firewall = firewall::run(context.clone(), self.firewall);
-        let shutdown = context.shutdown.clone();
-        let routes = async {
+        let firewall = async {
+            Ok(firewall::run(context.clone(), self.firewall.clone(), Some(service_cidrs.clone())).await?)
+        };
+        let upkeep = async {
             tokio::select! {
-                () = shutdown.cancelled() => Ok(()),
-                outcome = keep_routes(&self.ranges) => outcome,
-                never = keep_sysctls(|| restore_sysctls(&self.ranges)) => match never {},
+                () = context.shutdown.cancelled() => Ok(()),
+                outcome = access.keep(&nft, nodes.as_ref(), &service_cidrs) => Ok(outcome?),
+                outcome = self.keep_routes(&nft) => outcome,
+                never = keep_sysctls(|| restore_forwarding(ranges, access, &nft)) => match never {},
             }
         };
         let overlay = async {
-            match self.overlay {
-                Some(config) => {
-                    crate::run(context, node_client, config).await.map_err(NodeNetworkError::from)
-                }
-                None => Ok(()),
+            let (Some(config), Some(nodes)) = (overlay, &nodes) else { return Ok(()) };
+            let own = Api::all(node_client.clone());
+            tokio::select! {
+                outcome = crate::run_with(context.clone(), nodes.clone(), node_client, config.clone()) => Ok(outcome?),
+                Err(error) = access.publish(nodes, &own, &config.node_name) => Err(crate::Error::from(error).into()),
             }
         };
 
-        tokio::try_join!(guard, routes, overlay, async { firewall.await.map_err(NodeNetworkError::from) })
-            .map(drop)
+        tokio::try_join!(guard, upkeep, overlay, firewall).map(drop)
+    }
+
+    /// Puts back the routes of [`prepare_node_with`] whenever another program removes them, as systemd-networkd does when it
+    /// restarts.
+    async fn keep_routes(&self, nft: &NftProgram) -> Result<(), NodeNetworkError> {
+        let mut monitor = Monitor::without_neighbours().map_err(NetworkError::from)?;
+        loop {
+            tokio::time::sleep(ROUTE_CHECK_INTERVAL).await;
+            match self.restore_routes(nft).await {
+                Ok(()) => monitor.changed().await.map_err(NetworkError::from)?,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to restore the routes for the pod and Service CIDRs; retrying")
+                }
+            }
+        }
+    }
+
+    async fn restore_routes(&self, nft: &NftProgram) -> Result<(), NetworkError> {
+        if !is_node_prepared(&self.ranges).await? {
+            tracing::info!("a route or address for the pod or Service CIDR was removed; restoring it");
+            self.access.before_restoring(nft).await?;
+            prepare_node_with(&self.ranges, self.filtered_bridges).await?;
+        }
+        Ok(())
     }
 }
 
@@ -146,24 +200,25 @@ async fn keep_guard(tunnel: Option<Tunnel>, context: Context) -> Result<(), Node
     Ok(())
 }
 
-/// Puts back the routes of [`prepare_node`] whenever another program removes them, as systemd-networkd does when it restarts.
-async fn keep_routes(ranges: &NodeRanges) -> Result<(), NodeNetworkError> {
-    let mut monitor = Monitor::without_neighbours().map_err(NetworkError::from)?;
-    loop {
-        tokio::time::sleep(ROUTE_CHECK_INTERVAL).await;
-        match restore_routes(ranges).await {
-            Ok(()) => monitor.changed().await.map_err(NetworkError::from)?,
-            Err(error) => {
-                tracing::warn!(%error, "failed to restore the routes for the pod and Service CIDRs; retrying")
-            }
-        }
+async fn restore_forwarding(
+    ranges: &NodeRanges,
+    access: &Access,
+    nft: &NftProgram,
+) -> Result<(), NetworkError> {
+    if access.is_forwarding_off() {
+        access.before_restoring(nft).await?;
     }
+    restore_sysctls(ranges).await
 }
 
-async fn restore_routes(ranges: &NodeRanges) -> Result<(), NetworkError> {
-    if !is_node_prepared(ranges).await? {
-        tracing::info!("a route or address for the pod or Service CIDR was removed; restoring it");
-        prepare_node(ranges).await?;
+/// The links on which pod traffic reaches other nodes without encapsulation.
+fn direct_links(overlay: &Config) -> Vec<String> {
+    if !overlay.mode.uses_direct_routes() {
+        return Vec::new();
     }
-    Ok(())
+
+    let mut links = vec![overlay.underlay.link.clone()];
+    links.extend(overlay.secondary.iter().map(|secondary| secondary.link.clone()));
+    links.dedup();
+    links
 }

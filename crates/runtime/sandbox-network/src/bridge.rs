@@ -128,7 +128,7 @@ pub(crate) fn delete_port(veth: &str) -> Result<(), Error> {
 
 fn enable_forwarding(subnets: &[IpNet]) -> Result<(), Error> {
     for subnet in subnets {
-        let name = IpFamily::of(subnet.addr()).select("net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding");
+        let name = host::forwarding::sysctl_name(IpFamily::of(subnet.addr()));
         ensure_sysctl(name, 1).map_err(Error::Sysctl)?;
     }
     Ok(())

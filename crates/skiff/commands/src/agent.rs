@@ -112,9 +112,9 @@ async fn start_components(
 
     base.tasks.spawn_boxed(crate::k3s_volumes::protect(kubelet_context.clone(), node.name()?));
 
-    let policy_marker = Some(node.data_dir.join("agent/network-policy-active"));
-    let enforcement =
-        node.network_policy.start(&mut components, proxy_context.clone(), node.name()?, policy_marker);
+    let marker = Some(node.data_dir.join("agent/network-policy-active"));
+    let (context, bridges) = (proxy_context.clone(), network.filtered_bridges);
+    let enforcement = node.network_policy.start(&mut components, context, node.name()?, marker, bridges);
     let (gate, policy) = enforcement.await?.unzip();
     kubelet.network_gate = gate;
 
@@ -193,8 +193,9 @@ fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
 async fn prepare_network(node: &NodeFlags) -> Result<NodeNetwork> {
     let addresses = node.addressing.node_ips();
     let ranges = node.addressing.node_ranges();
-    Ok(NodeNetwork::prepare(node.name()?, node.pod_network()?, &addresses, ranges, kubelet::network::BRIDGE)
-        .await?)
+    let (backend, bridge) = (node.pod_network()?, kubelet::network::BRIDGE);
+    let clients = node.routing.clients(&node.backend, node.cloud.cloud_provider.is_some());
+    Ok(NodeNetwork::prepare(node.name()?, backend, &addresses, ranges, bridge, clients).await?)
 }
 
 /// The kubelet listens only after the join. This reports a port conflict before any CSR is created.

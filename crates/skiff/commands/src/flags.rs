@@ -146,6 +146,8 @@ pub struct NodeFlags {
     pub cgroup_root: String,
     #[command(flatten)]
     pub backend: pod_network::options::BackendFlags,
+    #[command(flatten)]
+    pub routing: pod_network::options::RoutingFlags,
     /// Let cluster administrators replace this machine's binary with `skiff upgrade --cluster`
     #[arg(long)]
     pub allow_cluster_upgrade: bool,

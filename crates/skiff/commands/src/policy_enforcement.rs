@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result};
 use api_client::Context;
 use clap::Args;
 use futures::future::BoxFuture;
+use host::network::FilteredBridges;
 use k8s_openapi::api::core::v1::Pod;
 use kubelet::network_gate::NetworkGate;
 use network_policy::{BRIDGE_SYSCTLS, Config, Controller, SelfTestAccess, StartGate};
@@ -33,11 +34,13 @@ impl NetworkPolicyFlags {
         context: Context,
         node_name: String,
         marker: Option<PathBuf>,
+        filtered_bridges: FilteredBridges,
     ) -> Result<Option<(Arc<dyn NetworkGate>, SelfTestAccess)>> {
         let config = Config {
             node_name,
             bridge: kubelet::network::BRIDGE,
             bridge_sysctls: BRIDGE_SYSCTLS.into(),
+            filtered_bridges,
             marker,
         };
         let mut controller =

@@ -17,6 +17,7 @@ pub mod disk_reserve;
 pub mod disk_usage;
 pub mod distribution;
 pub mod files;
+pub mod forwarding;
 pub mod fs_group;
 pub mod heartbeat;
 pub mod hidden_arguments;

@@ -8,14 +8,12 @@ use std::path::Path;
 use ipnet::IpNet;
 use offload::PathExt;
 
+use crate::forwarding;
+pub use crate::forwarding::SERVICE_LINK;
 use crate::ip_family::IpFamily;
 use crate::links::{self, Change, LinkError};
 use crate::process::{self, ProcessError};
 use crate::tunables::{SysctlError, replace_sysctl, restore_sysctl, set_ipv6_option, sysctl};
-
-/// The link for the Service CIDR and for ClusterIPs that the node serves itself. It is a bridge without ports, since
-/// not every kernel has dummy links.
-pub const SERVICE_LINK: &str = "skiff-services";
 
 /// The link that has those ClusterIPs instead if another plugin provides the pod network. Calico takes the node's address
 /// from the newest link that has one, but skips names that start with `cni`.
@@ -104,17 +102,30 @@ fn link_counters(numbers: &[u64]) -> Option<LinkCounters> {
     Some(LinkCounters { bytes, packets, errors, dropped })
 }
 
-/// The sysctls that must be 1: forwarding, and filtering of bridged packets (for a Service whose pod is on the same bridge).
-pub fn node_sysctls(family: IpFamily) -> [&'static str; 2] {
-    match family {
-        IpFamily::V4 => ["net/ipv4/ip_forward", "net/bridge/bridge-nf-call-iptables"],
-        IpFamily::V6 => ["net/ipv6/conf/all/forwarding", "net/bridge/bridge-nf-call-ip6tables"],
-    }
+/// The bridges whose packets must pass the IP hooks, so that Services and NetworkPolicy apply between the pods of one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FilteredBridges {
+    /// Only Skiff's own, which has an option for that.
+    Own,
+    /// All of the host's, because the pods may be on another plugin's.
+    All,
 }
 
-async fn load_bridge_filter() -> Result<(), ProcessError> {
-    if !Path::new("/proc/sys/net/bridge").is_present() {
-        process::run("modprobe", &["br_netfilter"]).await?;
+/// The sysctl that passes the packets of all bridges through the IP hooks.
+pub fn bridge_filter_sysctl(family: IpFamily) -> &'static str {
+    family.select("net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables")
+}
+
+/// Loads `br_netfilter` unless it is loaded, without an effect on any bridge.
+pub async fn load_bridge_filter() -> Result<(), NetworkError> {
+    if Path::new("/proc/sys/net/bridge").is_present() {
+        return Ok(());
+    }
+
+    // The module starts out filtering all bridges, which puts the host's virtual machines behind its FORWARD policy.
+    process::run("modprobe", &["br_netfilter"]).await?;
+    for tables in ["iptables", "ip6tables", "arptables"] {
+        replace_sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), 0)?;
     }
     Ok(())
 }
@@ -125,8 +136,13 @@ fn families_of(ranges: &NodeRanges) -> Result<Vec<IpFamily>, NetworkError> {
     Ok(IpFamily::ALL.into_iter().filter(is_used).collect())
 }
 
-/// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
+/// Like [`prepare_node_with`], for a component that does not know which plugin attaches the pods.
 pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
+    prepare_node_with(ranges, FilteredBridges::All).await
+}
+
+/// Installs the routes, link and sysctls. Idempotent. Call it before anything else uses the network.
+pub async fn prepare_node_with(ranges: &NodeRanges, bridges: FilteredBridges) -> Result<(), NetworkError> {
     load_bridge_filter().await?;
 
     let pods = parse_cidrs(&ranges.pods)?;
@@ -157,31 +173,25 @@ pub async fn prepare_node(ranges: &NodeRanges) -> Result<(), NetworkError> {
     if families.contains(&IpFamily::V6) {
         keep_router_advertisements().await?;
     }
-    for name in families.into_iter().flat_map(node_sysctls) {
-        replace_sysctl(name, 1)?;
+    for family in families {
+        replace_sysctl(forwarding::sysctl_name(family), 1)?;
+        if bridges == FilteredBridges::All {
+            replace_sysctl(bridge_filter_sysctl(family), 1)?;
+        }
     }
     Ok(())
 }
 
-/// Puts back the sysctls of [`prepare_node`], as after `sysctl --system`. Tries each, and returns the first error.
+/// Puts back forwarding, as after `sysctl --system`. Tries each family, and returns the first error.
 pub async fn restore_sysctls(ranges: &NodeRanges) -> Result<(), NetworkError> {
-    // Every pod network needs forwarding, but another one may have its own use for bridges.
-    let has_own_bridge = !ranges.pods.is_empty();
-    let mut outcome = Ok(());
-    if has_own_bridge {
-        outcome = load_bridge_filter().await.map_err(NetworkError::from);
-    }
+    // Every pod network needs forwarding, but another one may have no use for bridges.
+    let mut outcome = if ranges.pods.is_empty() { Ok(()) } else { load_bridge_filter().await };
 
     for family in families_of(ranges)? {
-        let [forwarding, bridge_filter] = node_sysctls(family);
-        if family == IpFamily::V6 && sysctl(forwarding).is_ok_and(|value| value == 0) {
+        if family == IpFamily::V6 && forwarding::is_off(family) {
             outcome = outcome.and(keep_router_advertisements().await);
         }
-
-        outcome = outcome.and(restore_sysctl(forwarding, 1).map_err(NetworkError::from));
-        if has_own_bridge {
-            outcome = outcome.and(restore_sysctl(bridge_filter, 1).map_err(NetworkError::from));
-        }
+        outcome = outcome.and(restore_sysctl(forwarding::sysctl_name(family), 1).map_err(NetworkError::from));
     }
     outcome
 }

@@ -409,9 +409,10 @@ fn is_own_link(name: &str) -> bool {
     name.starts_with(PREFIX) || name == host::network::DNS_LINK
 }
 
-/// Removes links, IPVS virtual servers, nftables tables and the pod CIDR's unreachable route.
+/// Removes links, IPVS virtual servers, nftables tables and the pod CIDR's unreachable route, and ends forwarding.
 async fn remove_network(pod_cidrs: &[String]) -> Result<()> {
     host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
+    host::forwarding::release().context("cannot turn IP forwarding off again")?;
 
     let own = links::all().await?.into_iter().filter(|link| is_own_link(&link.name));
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();

@@ -30,6 +30,7 @@ pub fn config(node: u8) -> Config {
         node_name: format!("node-{node}"),
         bridge: BRIDGE,
         bridge_sysctls: BRIDGE_SYSCTLS.into(),
+        filtered_bridges: network::FilteredBridges::All,
         marker: None,
     }
 }

@@ -1,9 +1,12 @@
 //! Flags that select the pod network.
 
+mod routing;
+
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
 use host::ip_family::IpFamily;
 
+pub use self::routing::RoutingFlags;
 use crate::plan::{Backend, Mode};
 
 /// Flags of a node's pod network.

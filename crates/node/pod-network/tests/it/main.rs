@@ -1,5 +1,6 @@
 //! Plans on a real kernel, in an isolated network namespace: applied, damaged, repaired, removed. Needs root.
 
+mod access;
 mod firewall;
 mod wireguard;
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use api_client::options::BaseContext;
 use clap::Args;
+use host::network::FilteredBridges;
 use kubelet::options::node_name;
 use pod_network::firewall;
 use pod_network::options::PodNetwork;
@@ -57,11 +58,12 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     tracing::info!(mtu, "the kubelet's --network-plugin-mtu must not exceed this MTU");
 
     let mut components = tokio::task::JoinSet::new();
-    flags.network_policy.start(&mut components, context.clone(), config.node_name.clone(), None).await?;
+    let name = config.node_name.clone();
+    flags.network_policy.start(&mut components, context.clone(), name, None, FilteredBridges::All).await?;
     let families = [host::ip_family::IpFamily::of(address)].into();
     let firewall =
         firewall::Config { bridge: kubelet::network::BRIDGE, families, services: vec![], dns: vec![] };
-    let firewall = firewall::run(context.clone(), firewall);
+    let firewall = firewall::run(context.clone(), firewall, None);
     components.spawn_boxed(async move { firewall.await.context("firewall") });
     let network = pod_network::run(context.clone(), node_client, config);
     components.spawn_boxed(async move { network.await.context("pod network") });

@@ -1,5 +1,6 @@
 //! Services, DNS, NetworkPolicy and load balancers, with real packets.
 
+mod access;
 mod control_plane_vip;
 mod dns_daemon;
 pub mod gateway_api;

@@ -8,7 +8,7 @@ use crate::setup::system::use_private_directories;
 
 const NODE_V6: &str = "fd00:30::2";
 /// Two hosts that route through the node: `near` at 192.0.2.2 and fd00:1::2, `far` at 198.51.100.2.
-const NEIGHBOURS: &str = "set -e
+pub(super) const NEIGHBOURS: &str = "set -e
     for host in near far; do
         ip netns add $host; ip link add $host up type veth peer name eth0 netns $host; ip -n $host link set eth0 up
     done
@@ -41,7 +41,7 @@ const OTHER_NETWORK: &str = r#"{"cniVersion": "0.4.0", "name": "other", "plugins
     "bridge": "other0", "isDefaultGateway": true, "ipam": {"type": "host-local", "dataDir": "/run/other",
     "ranges": [[{"subnet": "fd00:42:0:7::/64"}]]}}]}"#;
 
-fn pod(name: &str, ports: &str) -> String {
+pub(super) fn pod(name: &str, ports: &str) -> String {
     format!(
         "---\napiVersion: v1\nkind: Pod\nmetadata: {{name: {name}, labels: {{app: {name}}}}}\nspec:\n  \
          terminationGracePeriodSeconds: 0\n  containers:\n    - name: main\n      image: skiff.local/busybox:1.35\n      \
@@ -49,28 +49,28 @@ fn pod(name: &str, ports: &str) -> String {
     )
 }
 
-fn start(cluster: &Cluster, arguments: &str) {
+pub(super) fn start(cluster: &Cluster, arguments: &str) {
     cluster.start_skiff("server.log", arguments);
     cluster.wait_for_server();
     cluster.api().wait_until_created::<ServiceAccount>("default");
 }
 
-fn addresses(cluster: &Cluster, object: &str, path: &str) -> Vec<String> {
+pub(super) fn addresses(cluster: &Cluster, object: &str, path: &str) -> Vec<String> {
     let found = cluster.wait_for(60, object, path, |found| !found.is_empty());
     found.split(' ').map(str::to_owned).collect()
 }
 
 /// The command prefix that enters a pod's network.
-fn in_pod(cluster: &Cluster, name: &str) -> String {
+pub(super) fn in_pod(cluster: &Cluster, name: &str) -> String {
     format!("nsenter --target {} --net", cluster.container_process(name))
 }
 
-fn reaches(cluster: &Cluster, from: &str, address: &str, port: u16) -> bool {
+pub(super) fn reaches(cluster: &Cluster, from: &str, address: &str, port: u16) -> bool {
     let address = std::net::SocketAddr::new(address.parse().expect("an address"), port);
     cluster.try_inside(&format!("{from} curl -sfg --max-time 1 http://{address}/")).is_ok()
 }
 
-fn wait_until_reached(cluster: &Cluster, from: &str, addresses: &[impl AsRef<str>], port: u16) {
+pub(super) fn wait_until_reached(cluster: &Cluster, from: &str, addresses: &[impl AsRef<str>], port: u16) {
     for address in addresses.iter().map(AsRef::as_ref) {
         until(60, &format!("`{from}` reaches {address}, port {port}"), || {
             reaches(cluster, from, address, port)
@@ -88,7 +88,8 @@ fn a_dual_stack_node_works_behind_firewalls_that_drop_and_reload() {
     cluster.inside("iptables-nft -P FORWARD DROP && ip6tables-nft -P FORWARD DROP");
     cluster.prepare();
     let arguments = cluster.server_arguments().replace(NODE, &format!("{NODE},{NODE_V6}"));
-    start(&cluster, &format!("{arguments} --cluster-cidr 10.42.0.0/16,fd00:42::/56"));
+    let routed = "--allow-routing-from 192.0.2.0/24,fd00:1::/64";
+    start(&cluster, &format!("{arguments} --cluster-cidr 10.42.0.0/16,fd00:42::/56 {routed}"));
     cluster
         .apply(&[SERVICE, &pod("web", "{containerPort: 80, hostPort: 8080}"), &pod("client", "")].concat());
     cluster.api().wait_until_all_ready::<Pod>();

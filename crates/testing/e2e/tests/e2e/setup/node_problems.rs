@@ -48,7 +48,7 @@ fn repeat_self_test(cluster: &Cluster) {
 
 #[test]
 fn the_bridge_and_the_sysctls_are_repaired_without_a_restart_of_pods() {
-    const SYSCTLS: &str = "net.ipv4.ip_forward net.bridge.bridge-nf-call-iptables net.ipv4.conf.all.route_localnet \
+    const SYSCTLS: &str = "net.ipv4.ip_forward net.ipv4.conf.all.route_localnet \
                            net.netfilter.nf_conntrack_tcp_timeout_close_wait";
     let cluster = Cluster::start("repaired-network", Form::Server);
     cluster.apply(SERVICE);
@@ -56,6 +56,8 @@ fn the_bridge_and_the_sysctls_are_repaired_without_a_restart_of_pods() {
     run_pod(&cluster, "client");
     wait_until_service_works(&cluster, "the start");
 
+    // The new bridge must not depend on this.
+    cluster.inside("sysctl -w net.bridge.bridge-nf-call-iptables=0");
     let values = || cluster.inside(&format!("sysctl {SYSCTLS}"));
     let before = values();
     cluster

@@ -18,6 +18,7 @@ agent" with the server's URL and a token.
 %files
 %defattr(-, root, root)
 /usr/bin/skiff
+/usr/lib/modprobe.d/skiff.conf
 /usr/lib/modules-load.d/skiff.conf
 /usr/share/skiff
 /usr/share/bash-completion/completions/skiff
@@ -60,7 +61,7 @@ fi
 rm -f /usr/bin/.skiff.previous
 
 [ -d /run/systemd/system ] || exec /usr/bin/skiff service refresh
-if [ ! -d /proc/sys/net/bridge ] && ! modprobe br_netfilter; then
+if [ ! -d /proc/sys/net/bridge ] && ! modprobe skiff_br_netfilter; then
   echo "skiff: cannot load br_netfilter, which pods need. Install the modules of this kernel." >&2
 fi
 

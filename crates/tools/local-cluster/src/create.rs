@@ -15,7 +15,7 @@ use crate::process::{self, Interruption};
 use crate::readiness::{wait_until_ready, while_running};
 use crate::switch_process::HostListeners;
 use crate::{
-    context, dev_tools, images, kubeconfig, mappings, membership, nodes, progress, registry, remove,
+    context, dev_tools, images, kubeconfig, loopback, mappings, membership, nodes, progress, registry, remove,
     requirements, sudo, switch, user_namespace,
 };
 
@@ -206,7 +206,7 @@ async fn wait_until_usable(layout: &Layout, description: &Description, limit: Du
 pub fn describe_network(layout: &Layout, is_on: bool) -> String {
     if is_on {
         return format!(
-            "network access is on: images can be pulled, and this machine is {HOST_NAME} in {layout}"
+            "network access is on: images can be pulled, and {layout} reaches each --loopback-port of this machine at {HOST_NAME}"
         );
     }
     format!(
@@ -218,6 +218,7 @@ pub fn describe_network(layout: &Layout, is_on: bool) -> String {
 /// One line for each thing that the cluster shares with this machine.
 pub fn describe_mappings(description: &Description) -> Vec<String> {
     let mut lines = mappings::describe_ports(&description.ports);
+    lines.extend(loopback::describe(description));
     for volume in &description.volumes {
         let place = volume.node.map_or_else(|| "the nodes".to_owned(), layout::node_name);
         lines.push(format!("{:?} is {:?} on {place}", volume.source, volume.target));

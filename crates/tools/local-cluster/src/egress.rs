@@ -1,10 +1,12 @@
 //! Switches a cluster's network access on and off.
 //!
 //! Root's clusters use a veth pair ([`crate::internet`]) and others use pasta. Where pasta does not work, the switch
-//! itself relays TCP connections, which is enough to pull images. The same relay leads to this machine's loopback ports.
+//! itself relays TCP connections, which is enough to pull images. The same relay leads to the open ports of this machine's
+//! loopback ([`crate::loopback`]).
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -15,6 +17,7 @@ use transport::retry::Backoff;
 
 use crate::internet::{self, UPLINK};
 use crate::layout::{BRIDGE, Layout, RESOLVER};
+use crate::loopback::Destinations;
 use crate::{process, progress, proxy, user_namespace};
 
 /// The switch's port to which packet rules divert the connections that it relays.
@@ -134,15 +137,15 @@ async fn stop_pasta(layout: &Layout) -> Result<()> {
 }
 
 /// Connects a diverted connection to its original destination. Runs in this machine's network namespace.
-pub async fn relay(client: TcpStream, host_address: Ipv4Addr) -> Result<()> {
+pub async fn relay(client: TcpStream, destinations: Arc<Destinations>) -> Result<()> {
     let original = rustix::net::sockopt::ip_original_dst(&client)?;
     ensure!(client.local_addr()? != SocketAddr::V4(original), "the connection was not diverted");
 
-    let targets = if *original.ip() == host_address {
-        // Development servers that listen on "localhost" often have only one of the two.
-        vec![(Ipv4Addr::LOCALHOST, original.port()).into(), (Ipv6Addr::LOCALHOST, original.port()).into()]
-    } else {
-        vec![original.into()]
-    };
-    proxy::forward(client, targets, CONNECT_TIMEOUT).await
+    match destinations.resolve(original) {
+        Ok(targets) => proxy::forward(client, targets, CONNECT_TIMEOUT).await,
+        Err(error) => {
+            tracing::warn!(reason = format!("{error:#}"), "refused a connection from the cluster");
+            proxy::reset(client)
+        }
+    }
 }

@@ -67,14 +67,9 @@ pub fn translate_proxy_variables(
     description: &Description,
     lookup: impl Fn(&str) -> Option<String>,
 ) -> Variables {
-    let mut variables = Variables::new();
-    for prefix in ["", "CONTAINERD_"] {
-        for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "http_proxy", "https_proxy", "all_proxy"] {
-            let name = format!("{prefix}{name}");
-            if let Some(url) = lookup(&name) {
-                variables.push((name, replace_loopback(&url, description.subnet.host())));
-            }
-        }
+    let mut variables = read_proxy_variables(&lookup);
+    for (_, url) in &mut variables {
+        *url = replace_loopback(url, description.subnet.host());
     }
 
     let exempt = lookup("NO_PROXY").or_else(|| lookup("no_proxy"));
@@ -91,8 +86,47 @@ pub fn translate_proxy_variables(
     variables
 }
 
-/// A node has its own loopback. The URL may lack a scheme.
+fn read_proxy_variables(lookup: impl Fn(&str) -> Option<String>) -> Variables {
+    let mut variables = Variables::new();
+    for prefix in ["", "CONTAINERD_"] {
+        for name in ["HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "http_proxy", "https_proxy", "all_proxy"] {
+            let name = format!("{prefix}{name}");
+            if let Some(url) = lookup(&name) {
+                variables.push((name, url));
+            }
+        }
+    }
+    variables
+}
+
+/// The ports of the proxies that are on this machine's loopback.
+pub fn list_loopback_proxies() -> Vec<u16> {
+    read_proxy_variables(read_variable).iter().filter_map(|(_, url)| find_loopback_port(url)).collect()
+}
+
+fn find_loopback_port(url: &str) -> Option<u16> {
+    let (start, end) = split_at_loopback(url)?;
+    if let Some(port) = end.strip_prefix(':') {
+        return port.split('/').next()?.parse().ok();
+    }
+
+    Some(match start.to_ascii_lowercase().split_once("://") {
+        Some(("https", _)) => 443,
+        Some(("socks5" | "socks5h", _)) => 1080,
+        _ => 80,
+    })
+}
+
+/// A node has its own loopback.
 fn replace_loopback(url: &str, host_address: Ipv4Addr) -> String {
+    match split_at_loopback(url) {
+        Some((start, end)) => format!("{start}{host_address}{end}"),
+        None => url.to_owned(),
+    }
+}
+
+/// The text before and after a URL's host, if that is the loopback. The URL may lack a scheme.
+fn split_at_loopback(url: &str) -> Option<(&str, &str)> {
     let after_scheme = url.find("://").map_or(0, |index| index + 3);
     let (start, rest) = url.split_at(url.rfind('@').map_or(after_scheme, |index| index + 1));
     for name in LOOPBACK_HOSTS {
@@ -100,10 +134,10 @@ fn replace_loopback(url: &str, host_address: Ipv4Addr) -> String {
             && host.eq_ignore_ascii_case(name)
             && (end.is_empty() || end.starts_with([':', '/']))
         {
-            return format!("{start}{host_address}{end}");
+            return Some((start, end));
         }
     }
-    url.to_owned()
+    None
 }
 
 /// A variable of this machine, unless it is empty.
@@ -178,6 +212,18 @@ mod tests {
             ("http://localhost.example:1", "http://localhost.example:1"),
         ] {
             assert_eq!(replace_loopback(url, Ipv4Addr::new(10, 0, 0, 254)), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_proxy_on_loopback_opens_its_port() {
+        for (url, expected) in [
+            ("http://ann:1@127.0.0.1:3128/", Some(3128)),
+            ("localhost", Some(80)),
+            ("socks5://[::1]", Some(1080)),
+            ("http://proxy.example:3128", None),
+        ] {
+            assert_eq!(find_loopback_port(url), expected, "{url}");
         }
     }
 

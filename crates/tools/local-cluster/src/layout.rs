@@ -1,5 +1,6 @@
 //! The paths, node names and addresses of a cluster.
 
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,7 +19,8 @@ use crate::subnet::Subnet;
 /// The format of the clusters that this version creates.
 ///
 /// Stored data: in format 1, nodes share this machine's root directory. Format 3 adds the subnet, UDP ports, and settings for single nodes.
-pub const FORMAT: usize = 3;
+/// Format 4 adds the loopback ports, and each node's record of its proxies.
+pub const FORMAT: usize = 4;
 pub const DEFAULT_NAME: &str = "default";
 pub const ROOT_IN_HOME: &str = ".local/share/skiff/clusters";
 pub const MAX_NODES: usize = 100;
@@ -86,6 +88,9 @@ pub struct Description {
     pub node_args: Vec<NodeArgument>,
     #[serde(default)]
     pub subnet: Subnet,
+    /// The TCP ports of this machine's loopback that the user has opened to the cluster.
+    #[serde(default)]
+    pub loopback_ports: BTreeSet<u16>,
 }
 
 /// A flag, without its dashes, for the `skiff server` or `skiff agent` of one node.

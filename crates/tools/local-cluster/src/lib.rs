@@ -43,6 +43,7 @@ mod nodes;
 mod balancer;
 mod egress;
 mod internet;
+mod loopback;
 mod published_ports;
 mod registry;
 mod renewal;

@@ -108,7 +108,7 @@ impl PublishedPort {
     }
 }
 
-fn parse_range(text: &str) -> Option<RangeInclusive<u16>> {
+pub fn parse_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let range = first.parse::<NonZeroU16>().ok()?.get()..=last.parse().ok()?;
     (!range.is_empty()).then_some(range)

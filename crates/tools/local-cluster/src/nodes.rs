@@ -13,7 +13,7 @@ use kubelet::node_runtime::NodeRuntime;
 use crate::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
 use crate::process::{find_own, has_link, run_daemon, wait_for_exit};
-use crate::{environment, etcd, switch};
+use crate::{environment, etcd, loopback, switch};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,7 +87,13 @@ pub async fn start(layout: &Layout, switch: Identity, all_nodes: &[String], node
     let number = layout::node_index(all_nodes, node)?;
     let description = layout.description()?;
     let init = power_on(layout, switch, all_nodes, node).await?;
-    if runs_skiff(layout, node)? {
+    let is_running = runs_skiff(layout, node)?;
+    // For 0.5: a node that it started has no record.
+    if !is_running || !loopback::proxy_record(layout, node).exists() {
+        loopback::record_proxies(layout, node, &environment::list_loopback_proxies())?;
+    }
+
+    if is_running {
         return Ok(());
     }
     run_skiff(layout, &description, init, number, node).await

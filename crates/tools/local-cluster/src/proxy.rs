@@ -72,9 +72,13 @@ pub async fn forward(mut client: TcpStream, targets: Vec<SocketAddr>, timeout: D
         return Ok(());
     }
 
-    // A reset, so that the client does not take this for an empty response.
-    rustix::net::sockopt::set_socket_linger(&client, Some(Duration::ZERO))?;
+    reset(client)?;
     bail!("nothing accepts connections at {}", describe_targets(&targets))
+}
+
+/// Closes a connection so that the client does not take that for an empty response.
+pub fn reset(client: TcpStream) -> Result<()> {
+    Ok(rustix::net::sockopt::set_socket_linger(client, Some(Duration::ZERO))?)
 }
 
 pub fn describe_targets(targets: &[SocketAddr]) -> String {

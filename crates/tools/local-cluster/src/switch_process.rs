@@ -22,6 +22,7 @@ use transport::reservation::{self, DetachedListener};
 
 use crate::balancer::Balancer;
 use crate::layout::{self, BRIDGE, Description, HOST_NAME, Layout, SERVER_PORT};
+use crate::loopback::Destinations;
 use crate::published_ports::Listener;
 use crate::subnet::Subnet;
 use crate::{egress, kubeconfig, process, proxy, published_ports, registry, renewal};
@@ -80,7 +81,7 @@ pub fn run(directory: &Path) -> Result<()> {
     host::network::isolate().context("cannot create a network namespace")?;
 
     process::block_on(create_bridge(description.subnet))?;
-    let _relay = host_runtime.block_on(start_outbound_services(&layout, description.subnet))?;
+    let _relay = host_runtime.block_on(start_outbound_services(&layout, &description))?;
     process::block_on(serve_inbound(&layout, &description, listeners))
 }
 
@@ -106,7 +107,8 @@ async fn create_bridge(subnet: Subnet) -> Result<()> {
 }
 
 /// Listens in the switch's namespace. The spawned tasks connect from this machine's.
-async fn start_outbound_services(layout: &Layout, subnet: Subnet) -> Result<JoinSet<()>> {
+async fn start_outbound_services(layout: &Layout, description: &Description) -> Result<JoinSet<()>> {
+    let subnet = description.subnet;
     let listen = SocketAddr::from((subnet.switch(), 53));
     let upstreams =
         Upstreams::File { path: egress::upstreams_file(layout), except: vec![subnet.switch().into()] };
@@ -119,9 +121,10 @@ async fn start_outbound_services(layout: &Layout, subnet: Subnet) -> Result<Join
     let listener = reservation::bind((subnet.switch(), egress::RELAY_PORT).into())
         .await
         .context("cannot listen on the bridge")?;
+    let destinations = Arc::new(Destinations::new(layout, description));
     let mut relay = JoinSet::new();
     relay.spawn_boxed(async move {
-        let relay = |client| egress::relay(client, subnet.host()).boxed();
+        let relay = |client| egress::relay(client, destinations.clone()).boxed();
         match proxy::serve(listener, proxy::MAX_CONNECTIONS, relay).await {}
     });
     Ok(relay)

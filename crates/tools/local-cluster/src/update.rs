@@ -15,7 +15,7 @@ use crate::options::{self, ConfigFile, merge_arguments};
 use crate::process::{self, Interruption};
 use crate::published_ports::Listener;
 use crate::switch_process::MAX_OPEN_FILES;
-use crate::{create, nodes, power, progress, requirements, switch, user_namespace};
+use crate::{create, loopback, nodes, power, progress, requirements, switch, user_namespace};
 
 /// The stored objects depend on the flags that start like this.
 const FIXED_FLAGS: [&str; 5] =
@@ -36,6 +36,12 @@ pub struct UpdateFlags {
     /// Stop publishing a port or range of this machine
     #[arg(long, value_name = "PORT[/udp]")]
     remove_port: Vec<String>,
+    /// Let pods reach a TCP port or range of this machine's loopback, at host.skiff.internal
+    #[arg(long, value_name = "PORT")]
+    loopback_port: Vec<String>,
+    /// Close a loopback port or range again
+    #[arg(long, value_name = "PORT")]
+    remove_loopback_port: Vec<String>,
     /// Share a directory or file with every node, in place of any other at that path
     #[arg(long, value_name = "PATH[:NODE_PATH][:ro]")]
     volume: Vec<String>,
@@ -138,7 +144,12 @@ async fn switch_settings(
     }
 
     power::stop(layout, &affected, flags.grace_period).await?;
-    if from.ports != to.ports || from.api_address != to.api_address {
+    // The switch of an earlier version cannot read a later format.
+    if from.ports != to.ports
+        || from.loopback_ports != to.loopback_ports
+        || from.api_address != to.api_address
+        || from.format != to.format
+    {
         switch::stop(layout).await?;
     }
 
@@ -177,6 +188,13 @@ impl UpdateFlags {
         for text in &self.port {
             replace_or_add(&mut new.ports, PublishedPort::parse(text)?, PublishedPort::conflicts_with);
         }
+
+        for text in &self.remove_loopback_port {
+            for port in loopback::parse_ports(text)? {
+                ensure!(new.loopback_ports.remove(&port), "loopback port {port} is not open");
+            }
+        }
+        loopback::add_ports(&mut new.loopback_ports, &self.loopback_port)?;
 
         for target in &self.remove_volume {
             ensure!(
@@ -271,6 +289,10 @@ fn validate_change(layout: &Layout, old: &Description, new: &Description) -> Res
     ensure!(
         !old.is_first_format() || new.volumes.is_empty(),
         "an earlier version created it, whose nodes see this machine's files without volumes"
+    );
+    ensure!(
+        !old.is_first_format() || new.loopback_ports.is_empty(),
+        "an earlier version created it, whose nodes cannot reach this machine's loopback"
     );
     for name in FIXED_FLAGS {
         ensure!(find_flags(old, name) == find_flags(new, name), "only a new cluster can have another {name}");

@@ -5,6 +5,7 @@ mod k3d;
 mod kind;
 mod translation;
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -20,9 +21,9 @@ use serde::Deserialize;
 
 use crate::layout::{self, Description, FORMAT, MAX_NODES, NO_POD_NETWORK, NodeArgument};
 use crate::mappings::{MAX_PORTS, PublishedPort, Volume, parse_listen_address, resolve_path};
-use crate::progress;
 use crate::subnet::Subnet;
 use crate::sudo::Caller;
+use crate::{loopback, progress};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 const MAX_SERVERS: usize = 7;
@@ -78,6 +79,9 @@ struct Settings {
     /// 5353:53/udp or 7000-7009:30000-30009
     #[arg(long = "port", short = 'p', value_name = "[ADDRESS:]PORT:CLUSTER_PORT")]
     ports: Vec<String>,
+    /// TCP port or range of this machine's loopback that pods may reach at host.skiff.internal, such as 3000 or 8000-8009
+    #[arg(long = "loopback-port", value_name = "PORT")]
+    loopback_ports: Vec<String>,
     /// Share a directory or file of this machine with every node
     #[arg(long = "volume", value_name = "PATH[:NODE_PATH][:ro]")]
     volumes: Vec<String>,
@@ -235,6 +239,8 @@ impl ConfigFile {
         for text in file.ports.iter().chain(&flags.ports) {
             extend_ports(&mut self.ports, PublishedPort::parse(text)?)?;
         }
+        let mut loopback_ports = BTreeSet::new();
+        loopback::add_ports(&mut loopback_ports, &[file.loopback_ports, flags.loopback_ports].concat())?;
         let api_address = flags.api_port.or(file.api_port).as_deref().map(parse_api_address).transpose()?;
 
         for text in &file.volumes {
@@ -253,6 +259,7 @@ impl ConfigFile {
             container_runtime,
             api_address,
             ports: self.ports,
+            loopback_ports,
             volumes: self.volumes,
             registry_port: flags.registry.or(file.registry).map(NonZeroU16::get),
             server_args,
@@ -404,6 +411,9 @@ mod tests {
         assert!(!merged.description.internet);
         assert!(plan(file, "--internet").expect("valid").description.internet);
         assert!(plan("", "").expect("valid").description.internet);
+
+        let opened = plan("loopbackPorts: [3000]", "--loopback-port 80-81").expect("valid");
+        assert_eq!(opened.description.loopback_ports, [80, 81, 3000].into());
     }
 
     const KIND_WITHOUT_CNI: &str = "{kind: Cluster, apiVersion: kind.x-k8s.io/v1alpha4, networking: {disableDefaultCNI: true, kubeProxyMode: none}}";

@@ -23,7 +23,7 @@ printf 'FROM busybox:1.35\nCOPY version /version\n' >Dockerfile
 build() { echo "version $2" >version && user docker build -t "$1" .; }
 build app:dev 1
 says "nodes[0].image has no effect" user HTTPS_PROXY=http://localhost:3128 SSL_CERT_DIR=cas \
-  skiff cluster create --config - --subnet 10.99.0.0/24 --image app:dev <<'YAML'
+  skiff cluster create --config - --subnet 10.99.0.0/24 --loopback-port 5443 --image app:dev <<'YAML'
 kind: Cluster
 apiVersion: kind.x-k8s.io/v1alpha4
 name: work

@@ -17,6 +17,7 @@ mkdir site
 echo served >site/index.html
 ip netns exec world busybox httpd -p $world:80 -h site
 busybox httpd -p 127.0.0.1:3000 -h site
+busybox httpd -p 127.0.0.1:3001 -h site
 outside=$repository/crates/testing/e2e/tests/e2e/network/outside.py
 python3 "$outside" names 127.0.0.53 $world >/dev/null 2>&1 &
 ip netns exec world python3 "$outside" names $world 192.0.2.7 >/dev/null 2>&1 &
@@ -30,6 +31,7 @@ assert_connected() {
   for place in anything.example host.skiff.internal:3000; do
     eventually says served in_pod wget -q -O - "http://$place/"
   done
+  refuses "exit code" in_pod wget -q -O - http://host.skiff.internal:3001/
 }
 assert_isolated() {
   for place in $world 172.30.0.254:3000; do
@@ -39,7 +41,7 @@ assert_isolated() {
   refuses "exit code" in_pod nslookup -type=a uncached.example.
 }
 
-says "network access is on" cluster create --nodes 1 --image out/images/nginx.tar
+says "network access is on" cluster create --nodes 1 --loopback-port 3000 --image out/images/nginx.tar
 start_pod
 assert_connected
 # UDP shows that pasta carries the traffic.
@@ -60,8 +62,9 @@ assert_nothing_is_left
 root() { env -u SUDO_UID -u KUBECONFIG HOME=/srv/root PATH="$PWD/out/bin:$PATH" SKIFF_CLUSTER=switched "$@"; }
 owner=root
 trap 'cluster delete' EXIT
-says "network access is off" cluster create --nodes 1 --image out/images/nginx.tar
+says "network access is off" cluster create --nodes 1 --loopback-port 3001 --image out/images/nginx.tar
 start_pod
+says "once network access is on: 3000" cluster update --loopback-port 3000 --remove-loopback-port 3001
 assert_isolated
 cluster network on
 assert_connected

@@ -47,7 +47,7 @@ pub(super) struct Inputs {
     source: String,
     /// They go into the Job, which viewers and all nodes can read.
     pub flags: Vec<String>,
-    /// Flags that contain values. They go into the Job's Secret.
+    /// Flags that contain values or their keys. They go into the Job's Secret.
     private_flags: Vec<String>,
     pub files: BTreeMap<String, Vec<u8>>,
     /// The archive below the static directory. It is read only when Helm runs.
@@ -134,11 +134,12 @@ impl Inputs {
     }
 
     fn add_set_values(&mut self, chart: &Value) {
-        for (index, (key, value)) in chart["spec"]["set"].as_object().into_iter().flatten().enumerate() {
-            match set_values::assignment(key, value) {
-                Assignment::Text(text) => {
+        let Some(set) = chart["spec"]["set"].as_object() else { return };
+        for (index, assignment) in set_values::assignments(set).into_iter().enumerate() {
+            match assignment {
+                Assignment::Text { key, text } => {
                     let path = self.add_file(&format!("HelmChart.set.{index}"), text.into());
-                    self.flags.push(format!("--set-file={key}={path}"));
+                    self.private_flags.push(format!("--set-file={key}={path}"));
                 }
                 Assignment::Flag(flag) => self.private_flags.push(flag),
             }

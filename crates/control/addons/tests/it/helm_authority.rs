@@ -221,11 +221,17 @@ async fn values_are_only_in_the_jobs_secret() {
     let secret = cluster.send("GET", &format!("{SYSTEM}/secrets/{name}"), "").await;
     let file =
         |name: &str| String::from_utf8(STANDARD.decode(secret["data"].str_field(name)).unwrap()).unwrap();
-    assert_eq!(file("HelmChart.set.2"), "hidden-2");
-    assert_eq!(
-        file("arguments.sh"),
-        "set -- '--set-string=list={hidden-4}' '--set-json=map={\"key\":\"hidden-3\"}' \"$@\"\n"
-    );
+    let arguments = file("arguments.sh");
+    assert!(!arguments.contains("hidden"), "{arguments}");
+    for (index, key, value) in
+        [(0, "list[0]", "hidden-4"), (2, "map.key", "hidden-3"), (4, "text", "hidden-2")]
+    {
+        assert!(
+            arguments.contains(&format!("'--set-file={key}=/config/HelmChart.set.{index}'")),
+            "{arguments}"
+        );
+        assert_eq!(file(&format!("HelmChart.set.{index}")), value);
+    }
     assert!(file("repo-index.yaml").contains(r#"["https://charts.example/a.tgz"]"#));
     assert!(file("repositories.yaml").contains(r#""password":"hidden-1""#));
 }

@@ -151,7 +151,8 @@ fn charts_come_from_repositories_registries_and_users() {
 
     let values = json!({
         "a": "content", "b": "values", "c": "secret", "d": "config", "e": "x,y $(HOME) $$",
-        "f": [{"g": "a,b\n"}], "h": {"i": "it's $(HOME)"}, "j": 3, "k": "",
+        "f": [{"g": "a,b\n"}], "h": {"i": "it's $(HOME)", "l.m=n": [["a"], {"o": "b\\,c"}, 1]},
+        "j": 3, "k": "", "p": ["q,r"],
     });
     assert_eq!(
         cluster.get("configmap/repo")["data"],

@@ -25,7 +25,7 @@ spec:
   valuesContent: "{a: content, b: content}"
   values: {b: values, c: values}
   valuesSecrets: [{name: values, keys: [file]}, {name: absent, keys: [file], ignoreUpdates: true}]
-  set: {e: "x,y $(HOME) $$", "f[0].g": "a\\,b\n", h: {i: "it's $(HOME)"}, j: 3, k: ""}
+  set: {e: "x,y $(HOME) $$", "f[0].g": "a\\,b\n", h: {i: "it's $(HOME)", "l.m=n": [[a], {o: 'b\,c'}, 1]}, p: "{q,r}", j: 3, k: ""}
 ---
 apiVersion: helm.cattle.io/v1
 kind: HelmChart

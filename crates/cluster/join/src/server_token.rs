@@ -15,6 +15,8 @@ use ring::{hmac, pbkdf2};
 use crate::token::{CaPin, JoinToken, PREFIX, is_hash, public_key_pin, sha256, split_bootstrap_token};
 
 const USER: &str = "server:";
+/// The least length of a new token's secret.
+pub const MIN_CHARACTERS: usize = 16;
 const MAX_SECRET_BYTES: usize = 1024;
 /// Slows down guessing from an intercepted proof.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
@@ -64,6 +66,16 @@ impl ServerToken {
     /// A random token.
     pub fn generate(entropy: &Entropy) -> ServerToken {
         ServerToken { secret: random_hex(entropy), pin: None }
+    }
+
+    /// Whether its secret is too short for a new token.
+    pub fn is_short(&self) -> bool {
+        self.secret.chars().count() < MIN_CHARACTERS
+    }
+
+    /// Whether both are the same token, with or without the CA's hash.
+    pub fn has_secret_of(&self, other: &ServerToken) -> bool {
+        self.secret == other.secret
     }
 
     /// The `K10` form, for this CA.

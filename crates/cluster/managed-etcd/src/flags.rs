@@ -26,7 +26,7 @@ pub struct HaFlags {
     /// URL of a server to join as another server, such as https://192.0.2.1:6443; takes precedence over --cluster-init
     #[arg(long, short = 's', env = "SKIFF_URL", hide_env_values = true)]
     pub server: Option<String>,
-    /// Secret with which servers and agents join; generated with --cluster-init, and kept in DATA_DIR/server/token
+    /// Secret with which servers and agents join, of at least 16 characters; generated with --cluster-init, and kept in DATA_DIR/server/token
     #[arg(long, short = 't', env = "SKIFF_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// File that contains the token
@@ -54,7 +54,7 @@ impl HaFlags {
     }
 
     /// The server to join. As in k3s, an empty variable is not set.
-    pub(crate) fn server_url(&self) -> Option<&str> {
+    pub fn server_url(&self) -> Option<&str> {
         self.server.as_deref().filter(|url| !url.is_empty())
     }
 

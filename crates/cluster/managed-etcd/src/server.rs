@@ -30,7 +30,7 @@ use crate::sources::Sources;
 use crate::token::TokenAcceptor;
 use crate::tuning::Tuning;
 use crate::version::Requirement;
-use crate::{account, nodes, process};
+use crate::{account, nodes, process, token_length};
 
 /// A server's part in a cluster of several servers. Without `--cluster-init`, `--server` or a member, only its token is used.
 pub struct HighAvailability {
@@ -98,6 +98,9 @@ impl HighAvailability {
                 || token.as_ref().is_none_or(|token| token.pin.is_none()),
             "--token belongs to an existing cluster; pass --server to join it, or a plain secret for a new cluster"
         );
+        if let Some(token) = &token {
+            token_length::check(token, start, &files)?;
+        }
         Ok(start)
     }
 
@@ -187,6 +190,7 @@ impl HighAvailability {
             files: self.files.clone(),
             local,
             trust: Default::default(),
+            guesses: Default::default(),
             membership: OnceLock::new(),
         });
         self.service = Some(service.clone());
@@ -402,6 +406,11 @@ impl HighAvailability {
     fn learner<'a>(&'a self, name: &'a str, record: &'a MemberRecord) -> Result<Learner<'a>> {
         let tls = self.files.client_tls(record.address)?;
         Ok(Learner { files: &self.files, name, record, tls })
+    }
+
+    /// Whether this start asks a cluster to admit the server, which so far has changed nothing.
+    pub fn is_new_member(&self) -> bool {
+        self.start == StartMode::Join
     }
 
     /// Whether this start adds the server to a cluster.

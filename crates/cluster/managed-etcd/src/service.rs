@@ -12,6 +12,7 @@ use api_machinery::VERSION;
 use api_machinery::names::is_dns1123_subdomain;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::untrusted_json;
+use apiserver::guesses::{GuessLimit, Source};
 use apiserver::join::JoinHandler;
 use futures::future::BoxFuture;
 use join::authority::AUTHORITIES;
@@ -57,6 +58,7 @@ pub struct JoinService {
     pub files: MemberFiles,
     pub local: LocalServer,
     pub trust: RwLock<Arc<Trust>>,
+    pub guesses: GuessLimit,
     /// Set if the server has an etcd member.
     pub membership: OnceLock<Membership>,
 }
@@ -65,6 +67,7 @@ impl JoinHandler for JoinService {
     fn handle<'a>(
         &'a self,
         client: kube::Client,
+        source: Source,
         operation: &'a str,
         body: &'a [u8],
     ) -> BoxFuture<'a, Result<Value, ApiError>> {
@@ -78,7 +81,7 @@ impl JoinHandler for JoinService {
                 _ => {}
             }
 
-            let (key, request) = self.authenticate(body)?;
+            let (key, request) = self.authenticate(source, body)?;
             let body = match operation {
                 AGENT_TOKEN => {
                     let enabled = join::token_command::enable_agent_token(&client, &key).await;
@@ -111,17 +114,20 @@ impl JoinService {
         self.trust.read().clone()
     }
 
-    fn authenticate(&self, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
+    fn authenticate(&self, source: Source, body: &[u8]) -> Result<(TokenKey, Request), ApiError> {
         let trust = self.trust();
-        if let Ok(request) = untrusted_json::from_slice::<Request>(body)
-            && let Some(key) =
-                trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))
-        {
-            return Ok((key.clone(), request));
-        }
+        let request = untrusted_json::from_slice::<Request>(body).ok();
+        let verify = || {
+            let request = request?;
+            let key =
+                trust.keys.iter().find(|key| key.verify(Prover::Client, &request.nonce, &request.proof))?;
+            Some((key.clone(), request))
+        };
 
-        tracing::info!("rejected a request to join without the server token");
-        Err(ApiError::unauthorized())
+        self.guesses.attempt(source, "server", verify)?.ok_or_else(|| {
+            tracing::info!(?source, "rejected a request to join without the server token");
+            ApiError::unauthorized()
+        })
     }
 
     fn membership(&self) -> Result<&Membership, ApiError> {
@@ -285,13 +291,18 @@ mod tests {
             ServerToken::parse(secret, None).expect("valid").expect("a server token").derive_key("CA")
         };
         let files = MemberFiles::new("/nowhere".as_ref());
-        let service =
-            JoinService { files, local: local(), trust: RwLock::default(), membership: OnceLock::new() };
-        let accepts = |proof: &str| {
-            service
-                .authenticate(json!({"nonce": "n", "proof": proof, "body": null}).to_string().as_bytes())
-                .is_ok()
+        let service = JoinService {
+            files,
+            local: local(),
+            trust: RwLock::default(),
+            guesses: GuessLimit::default(),
+            membership: OnceLock::new(),
         };
+        let accepts_from = |host: u8, proof: &str| {
+            let body = json!({"nonce": "n", "proof": proof, "body": null}).to_string();
+            service.authenticate(Source::Network([192, 0, 2, host].into()), body.as_bytes()).is_ok()
+        };
+        let accepts = |proof: &str| accepts_from(2, proof);
         let right = key("right");
         assert!(!accepts(&right.prove(Prover::Client, "n")), "a server without a token accepts nothing");
         let trust = Trust { bundle: "CA".to_owned(), keys: vec![right.clone()] };
@@ -300,6 +311,12 @@ mod tests {
         for proof in ["", "right", &right.agent_token(), &key("wrong").prove(Prover::Client, "n")] {
             assert!(!accepts(proof), "{proof}");
         }
+
+        for _ in 0..20 {
+            assert!(!accepts("wrong"));
+        }
+        assert!(!accepts(&right.prove(Prover::Client, "n")), "a guesser learns nothing more");
+        assert!(accepts_from(3, &right.prove(Prover::Client, "n")));
     }
 
     #[test]

@@ -8,8 +8,8 @@ use join::server_token::ServerToken;
 use pki::rotation::certificates;
 use pki::{Pki, certificate_pem};
 
-use crate::files;
 use crate::service::{JoinService, Trust};
+use crate::{files, token_length};
 
 /// Tells the join endpoint the server's token and CAs.
 #[derive(Clone)]
@@ -32,6 +32,7 @@ impl TokenAcceptor {
                 bail!("{source} belongs to another cluster than {}", self.service.files.data_dir.display());
             }
 
+            token_length::warn_if_short(&token);
             let line = format!("{}\n", token.with_ca_hash(pki.signing_ca()));
             pki::write_if_changed(&self.service.files.token_path(), &line)?;
 

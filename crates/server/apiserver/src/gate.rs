@@ -60,6 +60,7 @@ impl ClusterGate {
             clock: clock.clone(),
             methods,
             used: UsedSecrets::default(),
+            guesses: Default::default(),
         };
 
         let admission = Admission { lookup, authorizer: authorizer.clone(), entropy, clock, settings };

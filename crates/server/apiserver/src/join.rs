@@ -14,6 +14,7 @@ use http::{Method, Response, StatusCode};
 use serde_json::Value;
 
 use crate::decode;
+use crate::guesses::Source;
 use crate::response::encode;
 use crate::types::{Body, RequestBody};
 
@@ -28,6 +29,7 @@ pub trait JoinHandler: Debug + Send + Sync {
     fn handle<'a>(
         &'a self,
         client: kube::Client,
+        source: Source,
         operation: &'a str,
         body: &'a [u8],
     ) -> BoxFuture<'a, Result<Value, ApiError>>;
@@ -46,7 +48,7 @@ pub(crate) async fn serve(
     let body = tokio::time::timeout(BODY_TIMEOUT, decode::read(&parts.headers, body, MAX_BODY_BYTES)).await;
     let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
     let operation = parts.uri.path().strip_prefix(JOIN_PATH).unwrap_or_default();
-    let result = handler.handle(client, operation, &body.bytes).await?;
+    let result = handler.handle(client, Source::of(&parts), operation, &body.bytes).await?;
 
     let mut response = encode::text_response(StatusCode::OK, result.to_string());
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));

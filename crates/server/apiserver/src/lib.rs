@@ -40,6 +40,7 @@ mod endpoint;
 mod error;
 mod foreign;
 pub mod gate;
+pub mod guesses;
 mod handshakes;
 pub mod history;
 pub mod join;

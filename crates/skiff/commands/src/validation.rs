@@ -63,6 +63,15 @@ fn parse_new_service(command: &[String], origin: &Origin) -> Result<Service> {
     let service = parse_service(command, origin)?;
     let command = Flags::try_parse_from(service.line.words())?.command;
 
+    if origin.root == Path::new("/")
+        && let Command::Server(flags) = &command
+        && let Err(error) = managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir)
+        // Other errors may be due to files that do not exist yet, and are left to the start.
+        && error.is::<managed_etcd::ShortToken>()
+    {
+        return Err(error);
+    }
+
     if origin.root == Path::new("/") && installer::install::is_service_manager_running() {
         check_service(&service, &command)?;
         warn_of_host_changes(&command);

@@ -15,8 +15,8 @@ use crate::process::{self, Interruption};
 use crate::readiness::{wait_until_ready, while_running};
 use crate::switch_process::HostListeners;
 use crate::{
-    context, dev_tools, images, kubeconfig, loopback, mappings, membership, nodes, progress, registry, remove,
-    requirements, sudo, switch, user_namespace,
+    context, dev_tools, images, kubeconfig, loopback, mappings, membership, nodes, progress, registry,
+    remove, requirements, sudo, switch, user_namespace,
 };
 
 /// Validates `server` or `agent` and its flags, as a start does. The binary provides this, since it defines the flags.

@@ -14,7 +14,9 @@ use http::{HeaderMap, HeaderValue};
 use serde_json::{Value, json};
 use streaming::upgrade::WEBSOCKET_TOKEN;
 
+use super::bootstrap_token::Verdict;
 use super::{Authenticator, TokenFailure, bootstrap_token, service_account};
+use crate::guesses::Source;
 use crate::tokens::{Claims, TokenError};
 use crate::types::UserInfo;
 
@@ -66,8 +68,9 @@ pub fn websocket_token(headers: &HeaderMap) -> Result<Option<String>, ApiError> 
 pub async fn authenticate(
     authenticator: &Authenticator,
     token: &str,
+    source: Source,
 ) -> Result<(UserInfo, TokenOrigin), ApiError> {
-    match verify_token(authenticator, token, authenticator.tokens.audiences()).await {
+    match verify_token(authenticator, token, source, authenticator.tokens.audiences()).await {
         Ok(authenticated) => Ok(authenticated),
         Err(TokenFailure::Rejected { reason }) => {
             tracing::debug!(reason, "rejected a bearer token");
@@ -84,7 +87,7 @@ pub async fn review_token(authenticator: &Authenticator, review: &mut Value) -> 
         review.array_at("/spec/audiences").iter().filter_map(Value::as_str).map(str::to_owned).collect();
     let server_audiences = authenticator.tokens.audiences();
     let wanted: &[String] = if listed.is_empty() { server_audiences } else { &listed };
-    let result = verify_token(authenticator, token, wanted).await;
+    let result = verify_token(authenticator, token, Source::Unknown, wanted).await;
 
     // As upstream, the fields of the request's status that the result does not have are returned as they were sent.
     let mut status = review["status"].as_object().cloned().unwrap_or_default();
@@ -129,6 +132,7 @@ pub fn user_value(user: &UserInfo) -> Value {
 async fn verify_token(
     authenticator: &Authenticator,
     token: &str,
+    source: Source,
     wanted: &[String],
 ) -> Result<(UserInfo, TokenOrigin), TokenFailure> {
     let now = authenticator.clock.now();
@@ -155,18 +159,23 @@ async fn verify_token(
         Err(error) => return Err(invalid_token(&[error.to_string()])),
     }
 
+    let mut over_limit = None;
     if let Some((id, secret)) = bootstrap_token::parse(token)
         && authenticator.methods.bootstrap_tokens
         && is_for_server()
-        && let Some(user) = Box::pin(bootstrap_token::authenticate(authenticator, id, secret)).await?
     {
-        return Ok((user, TokenOrigin::Bootstrap));
+        match Box::pin(bootstrap_token::authenticate(authenticator, id, secret, source)).await? {
+            Verdict::Accepted(user) => return Ok((user, TokenOrigin::Bootstrap)),
+            Verdict::Rejected => {}
+            // The webhook's tokens may have the same form.
+            Verdict::OverLimit(error) => over_limit = Some(error),
+        }
     }
 
     // OIDC and the webhook come last, since they may have to call another server.
     match configured.verify(token, server_audiences, wanted, now).await {
         Ok(identity) => Ok((user_info(&identity.user), TokenOrigin::Verified(identity.audiences))),
-        Err(reasons) => Err(invalid_token(&reasons)),
+        Err(reasons) => Err(over_limit.map_or_else(|| invalid_token(&reasons), TokenFailure::Internal)),
     }
 }
 

@@ -11,6 +11,7 @@ use serde_json::Value;
 use small_code::StableSort;
 
 use super::{AUTHENTICATED, Authenticator, constant_time_eq};
+use crate::guesses::Source;
 use crate::types::{Lookup, UserInfo};
 
 const BOOTSTRAPPERS: &str = "system:bootstrappers";
@@ -28,23 +29,41 @@ fn is_lower_alphanumeric(byte: u8) -> bool {
     byte.is_ascii_digit() || byte.is_ascii_lowercase()
 }
 
-/// The user of a token. The reason for a rejection is logged, not returned.
+/// What became of a token.
+pub enum Verdict {
+    Accepted(UserInfo),
+    /// The reason is logged, not returned.
+    Rejected,
+    /// It was not verified, because its source has sent too many wrong ones.
+    OverLimit(ApiError),
+}
+
 pub async fn authenticate(
     authenticator: &Authenticator,
     id: &str,
     secret: &str,
-) -> Result<Option<UserInfo>, ApiError> {
+    source: Source,
+) -> Result<Verdict, ApiError> {
     let name = format!("bootstrap-token-{id}");
     let stored = authenticator.lookup.get("", "secrets", "kube-system", &name).await?;
-    let checked = match &stored {
-        Some(stored) => validate_secret(stored, id, secret, authenticator.clock.now()),
-        None => Err(anyhow!("there is no such token")),
+    let verify = || {
+        let checked = match &stored {
+            Some(stored) => validate_secret(stored, id, secret, authenticator.clock.now()),
+            None => Err(anyhow!("there is no such token")),
+        };
+        if let Err(error) = &checked {
+            tracing::info!(token = id, reason = error.to_string(), ?source, "rejected a bootstrap token");
+        }
+        checked.ok()
     };
 
-    if let Err(error) = &checked {
-        tracing::info!(token = id, reason = error.to_string(), "rejected a bootstrap token");
-    }
-    Ok(checked.ok())
+    // All unknown IDs count as one, so that a single address cannot fill the table.
+    let target = if stored.is_some() { id } else { "" };
+    Ok(match authenticator.guesses.attempt(source, target, verify) {
+        Ok(Some(user)) => Verdict::Accepted(user),
+        Ok(None) => Verdict::Rejected,
+        Err(error) => Verdict::OverLimit(error),
+    })
 }
 
 fn validate_secret(stored: &Value, id: &str, secret: &str, now: Timestamp) -> anyhow::Result<UserInfo> {

@@ -31,6 +31,7 @@ use self::front_proxy::FrontProxy;
 use self::legacy_token::UsedSecrets;
 pub use self::service_account::account_user;
 use crate::authz::Authorizer;
+use crate::guesses::{GuessLimit, Source};
 use crate::tokens::Tokens;
 use crate::types::{ANONYMOUS, LocalConnection, Lookup, RequestInfo, UserInfo};
 
@@ -107,6 +108,8 @@ pub struct Authenticator {
     pub clock: Clock,
     pub methods: Methods,
     pub used: UsedSecrets,
+    /// Wrong bootstrap tokens.
+    pub guesses: GuessLimit,
 }
 
 impl Authenticator {
@@ -154,7 +157,7 @@ impl Authenticator {
             return Ok(UserInfo::new(ANONYMOUS, &[UNAUTHENTICATED]));
         };
 
-        let (mut user, origin) = bearer::authenticate(self, &token).await?;
+        let (mut user, origin) = bearer::authenticate(self, &token, Source::of(request)).await?;
         if matches!(origin, TokenOrigin::Bootstrap)
             && request.uri.path().ends_with("/certificatesigningrequests")
             && request.extensions.get::<LocalConnection>().is_some()

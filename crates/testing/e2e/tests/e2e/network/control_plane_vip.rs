@@ -57,7 +57,8 @@ fn start_servers(cluster: &Cluster) -> ControlPlane<'_> {
         } else {
             format!("--server https://{}:6443", SERVERS[0].1)
         };
-        let flags = format!("{role} --token secret --disable-agent --control-plane-vip {VIP}");
+        let flags =
+            format!("{role} --token the-secret-of-this-cluster --disable-agent --control-plane-vip {VIP}");
         server.start(&[("server.log", format!("server --data-dir {} {flags}", server.data().display()))]);
         plane.wait_for_success(server.address, "get --raw /readyz");
     }
@@ -108,7 +109,10 @@ fn the_address_moves_to_a_healthy_server_with_and_without_a_quorum() {
 fn an_agent_joins_and_keeps_services_off_the_address(plane: &ControlPlane<'_>) {
     plane.wait_for_success(VIP, "get --raw /readyz");
     let agent = plane.cluster.server_arguments().replacen("server", "agent", 1);
-    plane.cluster.start_skiff("agent.log", &format!("{agent} --server https://{VIP}:6443 --token secret"));
+    plane.cluster.start_skiff(
+        "agent.log",
+        &format!("{agent} --server https://{VIP}:6443 --token the-secret-of-this-cluster"),
+    );
     plane.wait_for_success(VIP, "get node skiff-node");
 
     let expose =

@@ -116,13 +116,15 @@ fn stays_healthy(cluster: &Cluster, node: &str, load: &Load) {
 fn on_an_agent(name: &str, load: &Load) {
     let cluster = Cluster::machine(name, Form::Server);
     cluster.prepare();
-    cluster
-        .start_skiff("server.log", &format!("{} --disable-agent --token secret", cluster.server_arguments()));
+    cluster.start_skiff(
+        "server.log",
+        &format!("{} --disable-agent --token the-secret-of-this-cluster", cluster.server_arguments()),
+    );
     cluster.wait_for_server();
 
     let worker = Neighbour::connect(&cluster, "worker", "172.30.0.3");
     worker.switch_on(&format!(
-        "ulimit -Sn 1024; {} agent --data-dir {} --cgroup-root {} --server https://{NODE}:6443 --token secret \
+        "ulimit -Sn 1024; {} agent --data-dir {} --cgroup-root {} --server https://{NODE}:6443 --token the-secret-of-this-cluster \
          --kubelet-arg max-pods=250 >{}/worker.log 2>&1 &",
         binary().display(),
         worker.data().display(),

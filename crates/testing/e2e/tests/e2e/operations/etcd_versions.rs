@@ -12,7 +12,7 @@ const PAGE: &str = "docs/operations/etcd-versions.md";
 const IMAGE_3_5: &str = "registry.k8s.io/etcd:v3.5.33";
 const IMAGE_3_6: &str = "registry.k8s.io/etcd:v3.6.14";
 const ETCD_3_5: &str = "out/etcd-3.5/usr/bin/etcd";
-const JOIN: &str = "server --server https://172.30.0.11:6443 --token SECRET";
+const JOIN: &str = "server --server https://172.30.0.11:6443 --token the-secret-of-this-cluster";
 /// Without agents, and with a mirror that is down, so that a pull fails at once.
 const CONFIGURE: &str =
     "printf 'disable-agent: true\\ndisable-default-registry-endpoint: true\\n' >>/etc/skiff/config.yaml
@@ -54,7 +54,7 @@ fn a_server_joins_only_with_an_etcd_that_fits_and_a_crashed_member_recovers() {
     let network = Cluster::machine("etcd-versions-join", Form::Server);
     let [first, second] = start_servers(&network);
     let add_3_5 = pack(&network, IMAGE_3_5, read_program(ETCD_3_5.as_ref()));
-    first.run("skiff install server --cluster-init --token SECRET; skiff kubectl create configmap kept");
+    first.run("skiff install server --cluster-init --token the-secret-of-this-cluster; skiff kubectl create configmap kept");
 
     // The second machine has only 3.6, installed and as an image.
     std::fs::write(network.state().join("etcd"), BROKEN_3_6).expect("a script");
@@ -137,7 +137,7 @@ fn three_servers_follow_the_manual_from_3_4_to_3_6() {
     let add_3_5 = pack(&network, IMAGE_3_5, program("SKIFF_ETCD_3_5"));
     let add_3_6 = pack(&network, IMAGE_3_6, program("SKIFF_ETCD_3_6"));
 
-    first.run("skiff install server --cluster-init --token SECRET");
+    first.run("skiff install server --cluster-init --token the-secret-of-this-cluster");
     for host in &hosts[1..] {
         host.run(&format!("skiff install {JOIN}"));
         host.wait_for("skiff kubectl get --raw /readyz", "ok");

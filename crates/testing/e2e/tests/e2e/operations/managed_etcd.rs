@@ -9,7 +9,7 @@ use crate::api::users;
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, require_files, until};
 use crate::harness::neighbour::Neighbour;
 
-const TOKEN: &str = "any-secret";
+const TOKEN: &str = "the-secret-of-this-cluster";
 const NEWER_ETCD: &str = "out/etcd-3.5/usr/bin";
 const FIRST: &str = "--service-cidr 10.77.0.0/16";
 
@@ -152,6 +152,8 @@ fn converts_without_loss(cluster: &Cluster) {
     let before = cluster.get("secret kept");
     let newest = revision(&cluster.get("node skiff-node"));
     kill_server(cluster);
+    let short = format!("{} {FIRST} --cluster-init --token short", cluster.server_arguments());
+    assert!(refused(cluster, "", &short).contains("at least 16 characters"));
     start_server(cluster, &format!("{FIRST} --cluster-init --token {TOKEN}"));
     let after = cluster.get("secret kept");
     assert_eq!((&after["data"], &after["metadata"]["uid"]), (&before["data"], &before["metadata"]["uid"]));

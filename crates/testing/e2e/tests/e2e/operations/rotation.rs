@@ -9,7 +9,7 @@ use crate::harness::neighbour::Neighbour;
 
 const SECOND: &str = "172.30.0.3";
 const JOINED: &str = "172.30.0.4";
-const TOKEN: &str = "--token any-secret";
+const TOKEN: &str = "--token the-secret-of-this-cluster";
 /// What the client requests, and from which server.
 const PATHS: [(&str, &str); 3] = [
     (NODE, "/api/v1/nodes/joined/proxy/healthz"),

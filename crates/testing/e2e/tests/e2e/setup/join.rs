@@ -134,6 +134,7 @@ fn join_errors_are_explained(cluster: &Cluster, full: &str) {
         let output = refused(cluster, 6443, &arguments);
         assert!(output.contains(why), "{arguments}: {output}");
     }
+    guesses_are_limited(cluster, short);
     clocks_differ(cluster, full);
     let nodes = cluster.kubectl("get nodes -o name");
     assert_eq!(nodes, "node/skiff-node", "nobody joined");
@@ -304,4 +305,17 @@ fn a_deleted_node_is_shut_out_and_returns_only_with_a_token() {
     cluster.api().wait_until_ready::<Node>(NAME);
     run_pod("after");
     assert_eq!(statuses(), ["401", "401"], "the old certificates stay revoked");
+}
+
+/// The guesser has an address of its own, so the joins that follow show that it keeps nobody else out.
+fn guesses_are_limited(cluster: &Cluster, token: &str) {
+    let (id, _) = token.split_once('.').expect("a token");
+    let curl = "curl -sk --noproxy '*' --interface 127.0.0.66 -o /dev/null -w '%{http_code} '";
+    for request in [
+        format!("-H 'Authorization: Bearer {id}.0000000000000000' 'https://127.0.0.1:6443/api?[1-20]'"),
+        "-d {} 'https://127.0.0.1:6443/v1-skiff/join/describe?[1-20]'".to_owned(),
+    ] {
+        let codes = cluster.inside(&format!("{curl} {request}"));
+        assert!(codes.starts_with("401") && codes.contains("429"), "{codes}");
+    }
 }

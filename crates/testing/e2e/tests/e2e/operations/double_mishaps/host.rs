@@ -25,7 +25,7 @@ impl Host<'_> {
     pub fn boot(&self) {
         let Host { data, arguments, .. } = self;
         let skiff = format!(
-            "{} {arguments} --token secret --data-dir {data} --cgroup-root {}",
+            "{} {arguments} --token the-secret-of-this-cluster --data-dir {data} --cgroup-root {}",
             binary().display(),
             self.machine.cgroup()
         );
@@ -47,7 +47,7 @@ impl Host<'_> {
 
     /// A pattern for the unit's main process.
     pub fn main_process(&self) -> String {
-        format!("^[^ ]* {} --token secret --data-dir {} ", self.arguments, self.data)
+        format!("^[^ ]* {} --token [^ ]* --data-dir {} ", self.arguments, self.data)
     }
 
     pub fn stop(&self) {

@@ -77,14 +77,14 @@ NFT
 on router tcpdump -Z root -i any --immediate-mode -U -w /run/capture 'not tcp port 6443' 2>/run/tcpdump.log &
 eventually grep listening /run/tcpdump.log
 
-step 'the agent takes the backend from the server'
+step 'the server chooses WireGuard, and the agent follows'
 mkdir /data
 mount -t tmpfs tmpfs /data
 for node in hub edge; do
   mkdir -p /data/$node/agent/images
   cp /images/busybox.tar /data/$node/agent/images/
 done
-start_server --flannel-backend wireguard-native --flannel-external-ip
+start_server --flannel-external-ip
 on edge /usr/bin/unshare --mount --pid --fork --mount-proc skiff agent --data-dir /data/edge --node-name edge --cgroup-root /edge \
   --server https://$public:6443 --token-file /data/hub/server/node-token >/run/edge.log 2>&1 &
 eventually kubectl get serviceaccount default

@@ -17,6 +17,7 @@ mod programs;
 mod ranges;
 mod setup;
 mod shared_host;
+mod wireguard;
 
 pub use command::{
     CheckConfigFlags, at_start, before_install, check_config, check_local_cluster, container_problems,
@@ -25,3 +26,4 @@ pub use command::{
 pub use finding::{Finding, Status};
 pub use packet_rules::try_packet_rules;
 pub use setup::{Node, Runtime, Setup};
+pub use wireguard::WireGuardObstacle;

@@ -27,6 +27,11 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
     setup.ports().iter().map(|port| check_port(port, &setup.data_dir)).collect()
 }
 
+/// Whether a socket keeps others from binding this UDP address.
+pub fn is_udp_bound(address: SocketAddr) -> io::Result<bool> {
+    Ok(read_bound_sockets("udp")?.iter().any(|socket| conflicts(socket.address, address)))
+}
+
 fn check_port(port: &Port, data_dir: &Path) -> Finding {
     let name = format!("port {}/{} for {}", port.address.port(), port.protocol, port.user);
     let sockets = match read_bound_sockets(port.protocol) {

@@ -13,6 +13,7 @@ use api_machinery::range::Range;
 use clap::Args;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::PostParams;
+use offload::PathExt;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use transport::retry::Backoff;
@@ -33,13 +34,17 @@ const SHARED_FLAGS: [&[&str]; 10] = [
     &["service-cidr"],
     &["cluster-dns"],
     &["cluster-domain"],
-    &["pod-network", "flannel-backend"],
+    &BACKEND_FLAGS,
     &["flannel-ipv6-masq"],
     &[EXTERNAL_IP],
     &["disable-kube-proxy"],
     &[STORAGE_PATH],
     &[ROUTED_CLIENTS],
 ];
+const BACKEND_FLAGS: [&str; 2] = [POD_NETWORK, FLANNEL_BACKEND];
+const POD_NETWORK: &str = "pod-network";
+const FLANNEL_BACKEND: &str = "flannel-backend";
+const WIREGUARD: &str = "wireguard-native";
 /// May differ between nodes.
 const STORAGE_PATH: &str = "default-local-storage-path";
 /// May differ between nodes too.
@@ -60,6 +65,22 @@ pub fn parse_domain(text: &str) -> Result<String> {
         bail!("must be a DNS name such as cluster.local");
     }
     Ok(text.to_owned())
+}
+
+/// Where a node's pod network backend comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BackendSource {
+    /// Its own flags.
+    Flag,
+    /// It follows its cluster.
+    Cluster,
+}
+
+impl BackendSource {
+    /// By a node's flags, before it has adopted any settings.
+    pub fn of<T>(own: &Recorded<T>) -> Self {
+        if BACKEND_FLAGS.iter().any(|name| own.is_given(name)) { Self::Flag } else { Self::Cluster }
+    }
 }
 
 /// Values by flag name. A list is separated by commas.
@@ -106,13 +127,44 @@ impl ClusterSettings {
         SHARED_FLAGS.into_iter().flatten().map(value).collect_btree()
     }
 
-    /// The flags of a server, completed by the settings of the cluster that it joined.
-    pub fn adopt<T: Args>(own: &Recorded<T>, mut values: BTreeMap<String, String>) -> Result<Recorded<T>> {
-        values.retain(|_, value| !value.is_empty());
+    /// The flags of a server, completed by the settings of the cluster that it joined. Its last start says whether pod
+    /// traffic is encrypted.
+    pub fn adopt<T: Args>(
+        own: &Recorded<T>,
+        mut learned: BTreeMap<String, String>,
+        data_dir: &Path,
+    ) -> Result<Recorded<T>> {
+        learned.retain(|_, value| !value.is_empty());
         // A server remembers what it adopts, and would open the cluster again after the flag was removed everywhere.
-        values.remove(ROUTED_CLIENTS);
-        own.with(Self(values).compare_with(own).arguments)
+        learned.remove(ROUTED_CLIENTS);
+        let mut settings = Self(learned);
+        if let Some(last) = Self::read(&data_dir.join(RECORD)) {
+            settings.set_encryption(last.uses_wireguard());
+        }
+
+        own.with(settings.compare_with(own).arguments)
             .context("this version cannot use the cluster's settings")
+    }
+
+    fn set_encryption(&mut self, is_on: bool) {
+        if is_on {
+            self.0.remove(POD_NETWORK);
+            self.0.insert(FLANNEL_BACKEND.to_owned(), WIREGUARD.to_owned());
+        } else if self.uses_wireguard() {
+            self.0.retain(|name, _| !BACKEND_FLAGS.contains(&name.as_str()));
+        }
+    }
+
+    /// Whether a server has recorded its cluster's settings here, even if the file is damaged.
+    pub fn has_record(data_dir: &Path) -> bool {
+        data_dir.join(RECORD).is_present()
+    }
+
+    /// Records that a new cluster encrypts its pod traffic. The other settings may change until they are published.
+    pub fn record_encryption(data_dir: &Path) -> Result<()> {
+        let mut settings = Self::default();
+        settings.set_encryption(true);
+        settings.save(&data_dir.join(RECORD))
     }
 
     /// The value of a flag.
@@ -189,14 +241,16 @@ impl ClusterSettings {
         self,
         context: Context,
         data_dir: &Path,
+        backend: BackendSource,
     ) -> Result<impl Future<Output = Result<()>> + use<>> {
+        let record = data_dir.join(RECORD);
         // A store that does not respond must not keep the server from starting.
         if let Ok(Some(earlier)) = fetch_within(&context.client, REFRESH_TIMEOUT).await {
+            self.follow_encryption(&earlier, backend, &record)?;
             self.check_change(&earlier)?;
         }
 
         // A full disk must not keep it from starting either.
-        let record = data_dir.join(RECORD);
         if Self::read(&record).as_ref() != Some(&self)
             && let Err(error) = self.save(&record)
         {
@@ -204,13 +258,16 @@ impl ClusterSettings {
         }
 
         let api = Api::<ConfigMap>::namespaced(context.client.clone(), NAMESPACE);
-        let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api)).await;
+        let first = tokio::time::timeout(REFRESH_TIMEOUT, self.write(&api, backend, &record)).await;
         let done = matches!(first, Ok(Ok(())));
 
         let retry = async move {
             let mut backoff = RETRY;
-            while !done && let Err(error) = self.write(&api).await {
-                tracing::warn!(%error, "failed to publish the cluster's settings; retrying");
+            while !done && let Err(error) = self.write(&api, backend, &record).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    "failed to publish the cluster's settings; retrying"
+                );
                 backoff.wait().await;
             }
         };
@@ -218,6 +275,20 @@ impl ClusterSettings {
             tokio::join!(context.shutdown.run_until_cancelled(retry), context.shutdown.cancelled());
             Ok(())
         })
+    }
+
+    /// Restarts a server that names no backend, if the store contradicts its record. That may be lost, or older than a
+    /// switch or a restore.
+    fn follow_encryption(&self, published: &Self, backend: BackendSource, record: &Path) -> Result<()> {
+        if backend == BackendSource::Flag || published.uses_wireguard() == self.uses_wireguard() {
+            return Ok(());
+        }
+
+        let mut corrected = Self::read(record).unwrap_or_default();
+        corrected.set_encryption(published.uses_wireguard());
+        corrected.save(record)?;
+        tracing::info!(wireguard = published.uses_wireguard(), "restarting with the cluster's pod network");
+        Err(restart_process())
     }
 
     /// Nodes keep their pod CIDRs and Services their cluster IPs, so a CIDR can be added but not replaced.
@@ -240,48 +311,57 @@ impl ClusterSettings {
                 bail!(
                     "--{name}: this cluster uses {old}, which cannot be replaced while it has addresses from it; pass \
                      --{name} {}. To renumber the cluster by hand, first delete the ConfigMap {NAMESPACE}/{NAME} \
-                     and {RECORD} in the data directory",
-                    earlier.get(name).unwrap_or_default().escape_debug()
+                     and {RECORD} in the data directory{}",
+                    earlier.get(name).unwrap_or_default().escape_debug(),
+                    if earlier.uses_wireguard() {
+                        ", and pass --flannel-backend wireguard-native"
+                    } else {
+                        ""
+                    }
                 );
             }
         }
         Ok(())
     }
 
-    /// Agents follow the server that started last, so a forgotten flag would turn encryption off for all.
+    /// Agents follow the server that started last, so `--pod-network` on one server would turn encryption off for all.
     fn check_encryption_is_kept(&self, earlier: &Self) -> Result<()> {
-        if earlier.uses_wireguard() && !self.uses_wireguard() && self.get("flannel-backend").is_none() {
+        if earlier.uses_wireguard() && !self.uses_wireguard() && self.get(FLANNEL_BACKEND).is_none() {
             bail!(
-                "--flannel-backend: this cluster encrypts its pod traffic; pass --flannel-backend wireguard-native, or name \
-                 another backend to turn that off"
+                "--pod-network: this cluster encrypts its pod traffic; remove the flag, or name another --flannel-backend \
+                 to turn that off"
             );
         }
         Ok(())
     }
 
-    fn uses_wireguard(&self) -> bool {
-        let backend = self.get("flannel-backend").or(self.get("pod-network"));
+    /// Whether the pod traffic is encrypted.
+    pub fn uses_wireguard(&self) -> bool {
+        let backend = self.get(FLANNEL_BACKEND).or(self.get(POD_NETWORK));
         backend.is_some_and(|backend| backend.starts_with("wireguard"))
     }
 
-    async fn write(&self, api: &Api<ConfigMap>) -> kube::Result<()> {
+    async fn write(&self, api: &Api<ConfigMap>, backend: BackendSource, record: &Path) -> Result<()> {
         let Some(mut map) = api.get_opt(NAME).await? else {
             let mut map = ConfigMap { data: Some(self.0.clone()), ..ConfigMap::default() };
             map.metadata.name = Some(NAME.to_owned());
-            return api.create(&PostParams::default(), &map).await.map(drop);
+            return Ok(api.create(&PostParams::default(), &map).await.map(drop)?);
         };
 
-        let earlier = map.data.replace(self.0.clone()).unwrap_or_default();
-        if earlier == self.0 {
+        let earlier = Self(map.data.replace(self.0.clone()).unwrap_or_default());
+        if earlier == *self {
             return Ok(());
         }
+        // The start does not wait for a slow store, and so may not have seen these.
+        self.follow_encryption(&earlier, backend, record)?;
+        self.check_encryption_is_kept(&earlier)?;
 
         tracing::warn!(
-            earlier = format_as_flags(&earlier),
+            earlier = format_as_flags(&earlier.0),
             current = format_as_flags(&self.0),
             "the cluster's settings changed; all servers need the same flags"
         );
-        api.replace(NAME, &PostParams::default(), &map).await.map(drop)
+        Ok(api.replace(NAME, &PostParams::default(), &map).await.map(drop)?)
     }
 
     /// Compares a node's own flags with these settings.

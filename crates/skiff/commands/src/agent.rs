@@ -322,6 +322,7 @@ async fn join_server(
         // The cluster's primary IP family has just been learned, and the certificates name the other address.
         return Err(settings::cluster::restart_process());
     }
+    crate::pod_encryption::check_new_node(&joined.client, &flags.node).await?;
 
     let kubelet = SocketAddr::new(node.address, KUBELET_PORT);
     let mode = flags.join.egress_selector_mode;

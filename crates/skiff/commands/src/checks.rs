@@ -11,6 +11,7 @@ use settings::problems::Problems;
 
 use crate::cli::{Command, Flags};
 use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
+use crate::pod_encryption::{self, Choice};
 use crate::{agent, damaged_files, server, validation};
 
 const CORRECT: &str = "Correct the flag or the configuration file.";
@@ -18,8 +19,9 @@ const CORRECT: &str = "Correct the flag or the configuration file.";
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     let (line, sources) = validation::stock_command_line(flags.command_line().into_iter());
 
-    let (validation, setup, mut files, node) = match Flags::parse_from(line.words).command {
-        Command::Server(flags) => {
+    let (validation, mut setup, mut files, node, choice) = match Flags::parse_from(line.words).command {
+        Command::Server(mut flags) => {
+            let choice = choose_pod_network(&mut flags).await;
             let ha =
                 managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
             // No failure, since the start fetches what is missing.
@@ -34,12 +36,13 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
                 flags.setup()?,
                 damaged_files::of_server(&flags),
                 flags.node,
+                choice,
             )
         }
         Command::Agent(mut flags) => {
             let knows_cidrs = agent::validate(&mut flags);
             let setup = flags.setup(matches!(knows_cidrs, Ok(true)))?;
-            (knows_cidrs.map(drop), setup, damaged_files::of_agent(&flags), flags.node)
+            (knows_cidrs.map(drop), setup, damaged_files::of_agent(&flags), flags.node, Ok(Choice::Settled))
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
@@ -61,6 +64,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     for result in [ownership, validation, registries_check] {
         problems.check(result);
     }
+    let choice = problems.check(choice);
     let mut settings = Vec::new();
     match problems.into_result() {
         Ok(()) => settings.push(Finding::passed(format!("the settings of skiff {role} are valid"))),
@@ -71,12 +75,21 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
             }
         }
     }
+    if let Some(choice) = choice {
+        settings.push(pod_encryption::check(&choice, &node, &mut setup).await);
+    }
     settings.extend(line.warnings.into_iter().map(|warning| Finding::warning(warning, CORRECT)));
 
     if setup.node.is_some() {
         files.extend(check_disk_space(&node));
     }
     preflight::check_config(&setup, settings, files).await
+}
+
+/// Completes a server's flags as a start does.
+async fn choose_pod_network(flags: &mut ServerFlags) -> Result<Choice> {
+    pod_encryption::adopt_settings(flags, Default::default())?;
+    pod_encryption::choose(flags).await
 }
 
 /// A warning if the kubelet would evict every pod. Invalid settings have a finding of their own.

@@ -1,4 +1,4 @@
-//! Passes a server's flags to `managed_etcd`, and completes them with the settings of the cluster that it joined.
+//! Passes a server's flags to `managed_etcd`.
 
 use std::sync::Arc;
 
@@ -12,10 +12,6 @@ use crate::flags::ServerFlags;
 
 /// Returns the API server's handler for joins.
 pub fn configure(ha: &mut HighAvailability, flags: &mut ServerFlags) -> Result<Arc<dyn JoinHandler>> {
-    let data_dir = flags.node.data_dir.clone();
-    flags.node = ClusterSettings::adopt(&flags.node, ha.cluster_settings().clone())?;
-    flags.node.data_dir = data_dir;
-
     let mut settings = ClusterSettings::of(&flags.node, &flags.node.addressing).all();
     for (name, value) in compared_settings(flags) {
         settings.insert(name.to_owned(), value);

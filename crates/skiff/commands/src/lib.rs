@@ -32,6 +32,7 @@ mod node_process;
 mod node_releases;
 mod node_token;
 mod panic_check;
+mod pod_encryption;
 mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;

@@ -25,7 +25,7 @@ use join::agent::EgressSelectorMode;
 use managed_etcd::HighAvailability;
 use pki::Names;
 use rotation::ServerCertificates;
-use settings::cluster::ClusterSettings;
+use settings::cluster::{BackendSource, ClusterSettings};
 use settings::problems::Problems;
 use settings::registration::Writer;
 use small_code::SpawnBoxedInSet;
@@ -36,6 +36,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::flags::ServerFlags;
 use crate::node_process::AgentProcess;
+use crate::pod_encryption::{self, Choice};
 use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
 use crate::why::Explainer;
@@ -50,10 +51,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let base = BaseContext::new(&shutdown);
     let ha = HighAvailability::prepare(&flags.ha, &flags.datastore, &flags.node.data_dir, base);
     let Some(mut ha) = ha.await? else { return Ok(()) };
-    let join_handler = crate::high_availability::configure(&mut ha, &mut flags)?;
-    api_client::connect::exempt_from_proxies(cluster_destinations(&flags));
-    let (mut plan, addons, snapshots, volumes) = configure(&mut flags)?;
-    plan.config.join = Some(join_handler);
+    let (plan, addons, snapshots, volumes) = configure_for_cluster(&mut flags, &mut ha).await?;
 
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
@@ -95,7 +93,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         &mut components,
     )?;
     components.spawn_boxed(ha.run(loopback.clone()));
-    components.spawn_boxed(plan.shared.clone().publish(context.clone(), &plan.data_dir).await?);
+    components.spawn_boxed(
+        plan.shared.clone().publish(context.clone(), &plan.data_dir, plan.backend_source).await?,
+    );
     components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
 
     let connection = certificates.agent_connection();
@@ -124,6 +124,26 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+/// Configures a start. It first adds the cluster's settings to the flags, or the pod network of a new cluster.
+async fn configure_for_cluster(flags: &mut ServerFlags, ha: &mut HighAvailability) -> Result<Configuration> {
+    let backend_source = BackendSource::of(&flags.node);
+    pod_encryption::adopt_settings(flags, ha.cluster_settings().clone())?;
+    if ha.is_new_member() && !flags.disable_agent {
+        pod_encryption::require_wireguard(&flags.node).await?;
+    }
+    let choice = pod_encryption::choose(flags).await?;
+
+    let join_handler = crate::high_availability::configure(ha, flags)?;
+    api_client::connect::exempt_from_proxies(cluster_destinations(flags));
+    let (mut plan, addons, snapshots, volumes) = configure(flags)?;
+    plan.config.join = Some(join_handler);
+    plan.backend_source = backend_source;
+    plan.chose_encryption = matches!(choice, Choice::WireGuard);
+
+    choice.log(&flags.node);
+    Ok((plan, addons, snapshots, volumes))
 }
 
 /// The context of a component that acts as an administrator under a name of its own.
@@ -199,6 +219,11 @@ async fn start_agent(
     components: &mut JoinSet<Result<()>>,
 ) -> Result<()> {
     let node = &flags.node;
+    // The servers of an external etcd do not join, so this is their first sight of the cluster.
+    if flags.datastore.origin != datastore::Origin::Managed && !flags.datastore.datastore_endpoint.is_empty()
+    {
+        pod_encryption::check_new_node(&context.client, node).await?;
+    }
     node_process::stop_if_unregistered(&context.client, &node.name()?, &node.data_dir).await?;
 
     // The relay begins at the current end of the log, so it is set up before the agent can write.
@@ -268,8 +293,9 @@ fn complete_node_flags(flags: &mut ServerFlags) -> Result<()> {
 
 /// Starts only the API server on its store: no listener, controllers or agent.
 pub async fn start_api_server_only(flags: &ServerFlags) -> Result<(Arc<ApiServer>, Datastore)> {
-    let plan = ServerConfig::from_flags(flags)?;
     let flags = &mut flags.clone();
+    pod_encryption::adopt_settings(flags, Default::default())?;
+    let plan = ServerConfig::from_flags(flags)?;
     flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref())?;
     let (server, datastore, _) = plan.open(flags, &mut RoleLock::acquire(&plan.data_dir, "server")?).await?;
     Ok((server, datastore))
@@ -279,14 +305,18 @@ pub async fn start_api_server_only(flags: &ServerFlags) -> Result<(Arc<ApiServer
 pub fn validate(flags: &ServerFlags) -> Result<()> {
     let mut problems = Problems::default();
     problems.check(flags.ha.check());
-    problems.check(configure(&mut flags.clone()));
+    let flags = &mut flags.clone();
+    problems.check(pod_encryption::adopt_settings(flags, Default::default()));
+    problems.check(configure(flags));
     problems.into_result()
 }
 
-/// The configuration of each part of a server. The error has the problems of all parts.
-fn configure(
-    flags: &mut ServerFlags,
-) -> Result<(ServerConfig, addons::Config, backup::Scheduler, Option<volume_data::controller::Config>)> {
+/// The configuration of each part of a server.
+type Configuration =
+    (ServerConfig, addons::Config, backup::Scheduler, Option<volume_data::controller::Config>);
+
+/// The error has the problems of all parts.
+fn configure(flags: &mut ServerFlags) -> Result<Configuration> {
     let mut problems = Problems::default();
     let plan = problems.check(ServerConfig::from_flags(flags));
     // Snapshots need the prefix.
@@ -331,6 +361,9 @@ struct ServerConfig {
     vip: Option<kube_proxy::announcer::vip::Config>,
     /// The settings that it publishes for its agents.
     shared: ClusterSettings,
+    backend_source: BackendSource,
+    /// Whether it creates a cluster, and has chosen WireGuard for that.
+    chose_encryption: bool,
     listen: SocketAddr,
     names: Names,
     config: apiserver::Config,
@@ -390,6 +423,8 @@ impl ServerConfig {
             endpoint: flags.control_plane_endpoint.as_ref().map(|endpoint| endpoint.url.clone()),
             vip,
             shared,
+            backend_source: BackendSource::Flag,
+            chose_encryption: false,
             listen: flags.serving.listen(&flags.node.addressing.node_ips()),
             names,
             components,
@@ -437,6 +472,10 @@ impl ServerConfig {
         })?;
 
         lock.create()?;
+        // With keys or a store, the next start no longer chooses.
+        if self.chose_encryption {
+            ClusterSettings::record_encryption(&self.data_dir)?;
+        }
         certificates.pki.save_cluster_keys()?;
         let datastore = store.open(&certificates.pki.ca_lineage()).await?;
         stored_version::check(&*datastore.store()).await?;

@@ -12,7 +12,7 @@ use crate::plan::{Backend, Mode};
 /// Flags of a node's pod network.
 #[derive(Args, Clone, Debug)]
 pub struct BackendFlags {
-    /// Pod network backend
+    /// Unencrypted pod network backend; without either flag, a new cluster uses WireGuard if the kernel has it
     #[arg(long, value_enum, default_value_t = PodNetwork::Vxlan)]
     pod_network: PodNetwork,
     /// Pod network backend by k3s's names: vxlan, host-gw, wireguard-native, or none for a CNI plugin in /etc/cni/net.d and /opt/cni/bin

@@ -18,7 +18,11 @@ pub(super) async fn install(nft: &dyn Nft, settings: &Settings) -> Result<(), Nf
 }
 
 /// Restores the table whenever another program changes it.
-pub(super) async fn keep_installed(nft: &dyn Nft, settings: &Settings) -> Result<(), NftError> {
+pub(super) async fn keep_installed(
+    nft: &dyn Nft,
+    settings: &Settings,
+    on_installed: impl Fn(),
+) -> Result<(), NftError> {
     let mut monitor = nft.monitor(&[TABLE])?;
     loop {
         let mut backoff = RETRY;
@@ -26,6 +30,7 @@ pub(super) async fn keep_installed(nft: &dyn Nft, settings: &Settings) -> Result
             tracing::warn!(%error, "failed to restore the nftables table {TABLE}; retrying");
             backoff.wait().await;
         }
+        on_installed();
         monitor.recv().await.ok_or_else(|| NftError::Connection(ErrorKind::BrokenPipe.into()))?;
     }
 }

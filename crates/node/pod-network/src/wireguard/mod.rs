@@ -46,6 +46,8 @@ pub enum TunnelError {
 pub struct Tunnel {
     settings: Settings,
     problem: watch::Sender<Option<String>>,
+    /// Why the rules that prevent cleartext are not installed yet. The device waits for them.
+    guard_failure: watch::Sender<Option<String>>,
 }
 
 /// The result of [`Tunnel::sync`].
@@ -60,15 +62,17 @@ pub struct Synced {
 impl Tunnel {
     /// Closes the unencrypted paths that another backend left, and creates the device. Needs no API server.
     ///
-    /// A node without the device still starts, so that its Node can tell of the [problem](Self::problem).
+    /// A node without the device or without `nft` still starts, so that its Node can tell of the [problem](Self::problem).
     pub async fn prepare(settings: Settings, nft: &dyn Nft) -> Result<Self, TunnelError> {
         let mut kept = Plan::default();
         let routes = links::overlay_state(DEVICE, PROTOCOL).await?.routes;
         kept.routes.extend(routes.into_iter().filter(|route| route.link == WIREGUARD_DEVICE));
         kernel::apply(&kept).await?;
-        guard::install(nft, &settings).await?;
+        let installed = guard::install(nft, &settings).await;
+        let guard_failure =
+            watch::Sender::new(installed.err().map(|error| TunnelError::Guard(error).to_string()));
 
-        let tunnel = Self { settings, problem: watch::Sender::new(None) };
+        let tunnel = Self { settings, problem: watch::Sender::new(None), guard_failure };
         tunnel.ensure_device_or_report().await;
         Ok(tunnel)
     }
@@ -80,7 +84,8 @@ impl Tunnel {
 
     /// Restores the rules that prevent cleartext whenever another program removes them.
     pub(crate) async fn keep_guard(&self, nft: &dyn Nft) -> Result<(), TunnelError> {
-        Ok(guard::keep_installed(nft, &self.settings).await?)
+        let on_installed = || drop(self.guard_failure.send_replace(None));
+        Ok(guard::keep_installed(nft, &self.settings, on_installed).await?)
     }
 
     /// Brings the device, its peers and the routes in line with the Nodes. `now` is the Unix time.
@@ -97,10 +102,15 @@ impl Tunnel {
     }
 
     async fn ensure_device_or_report(&self) -> Option<Device> {
-        let outcome = self.ensure_device().await;
-        let problem = outcome.as_ref().err().map(|error| {
-            format!("--flannel-backend wireguard-native: pods cannot reach other nodes: {error}")
-        });
+        let guard_failure = self.guard_failure.borrow().clone();
+        let outcome = match guard_failure {
+            Some(failure) => Err(failure),
+            None => self.ensure_device().await.map_err(|error| error.to_string()),
+        };
+        let problem = outcome
+            .as_ref()
+            .err()
+            .map(|error| format!("pods cannot reach other nodes through WireGuard: {error}"));
 
         if self.problem.send_replace(problem.clone()) != problem {
             match problem {

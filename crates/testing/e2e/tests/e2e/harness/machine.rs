@@ -114,6 +114,16 @@ impl Cluster {
         cluster
     }
 
+    /// Like [`Cluster::start`], for a test that depends on VXLAN. A server would choose WireGuard where the kernel has it.
+    pub fn start_with_vxlan(name: &str) -> Cluster {
+        let cluster = Cluster::machine(name, Form::Server);
+        cluster.prepare();
+        cluster.start_skiff("server.log", &format!("{} --flannel-backend vxlan", cluster.server_arguments()));
+        cluster.wait_for_server();
+        cluster.wait_until_usable();
+        cluster
+    }
+
     /// A new machine on which nothing runs yet.
     pub fn machine(name: &str, form: Form) -> Cluster {
         require_cluster_tools();
@@ -219,6 +229,10 @@ impl Cluster {
             self.apply(DNS_SERVICE);
         }
         self.start_node();
+        self.wait_until_usable();
+    }
+
+    fn wait_until_usable(&self) {
         self.api().wait_until_ready::<Node>("skiff-node");
         self.api().wait_until_created::<ServiceAccount>("default");
 

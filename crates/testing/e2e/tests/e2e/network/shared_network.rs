@@ -173,7 +173,7 @@ fn an_ipv6_only_node_without_a_default_route_runs_pods_and_then_another_cni_plug
     cluster.wait_for(120, "node skiff-node", ready, |message| message.contains("NetworkReady=false"));
     let own = r#".status.addresses[?(@.type=="InternalIP")].address"#;
     assert_eq!(addresses(&cluster, "node skiff-node", own), [NODE_V6]);
-    assert!(cluster.try_inside("ip link show skiff-vxlan").is_err());
+    assert!(cluster.try_inside("ip link show skiff-vxlan || ip link show skiff-wg").is_err());
 
     // Calico would take the DNS address for the node's, unless the link's name starts with `cni`.
     assert_eq!(cluster.inside("ip -brief address show to fd00:43::a | cut -d ' ' -f 1"), "cni-skiff-dns");

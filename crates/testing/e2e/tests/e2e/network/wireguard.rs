@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 
-use crate::harness::machine::{Cluster, Form, until};
+use crate::harness::machine::{self, Cluster, binary, until};
+use crate::harness::neighbour::Neighbour;
 
 const READY: &str = r#".status.conditions[?(@.type=="Ready")]"#;
 const NODE: &str = "node skiff-node";
@@ -45,9 +46,52 @@ fn send_to_peer(cluster: &Cluster) -> Result<String, String> {
     cluster.try_inside(&format!("python3 -c \"{UDP_SOCKET}; udp.sendto(b'secret', ('10.42.9.5', 9))\""))
 }
 
+fn the_backend_outlasts_its_flag_and_its_record(cluster: &Cluster) {
+    let record = cluster.data().join("server/cluster-settings.json");
+    std::fs::remove_file(&record).expect("a record");
+    restart(cluster, "");
+
+    // Only a server that has got past its check of the cluster's settings records all of them.
+    until(60, "the server has taken the backend from the store", || {
+        let text = std::fs::read_to_string(&record).unwrap_or_default();
+        text.contains("cluster-cidr") && text.contains("wireguard-native")
+    });
+    let settings = cluster.get("configmap -n kube-system skiff-cluster-settings");
+    assert_eq!(settings["data"]["flannel-backend"], "wireguard-native");
+}
+
+fn a_node_that_cannot_follow_is_refused(cluster: &Cluster) {
+    let worker = Neighbour::connect(cluster, "worker", "172.30.0.3");
+    cluster.start_program(
+        "worker-port.log",
+        &format!(
+            "exec ip netns exec worker python3 -c \"{UDP_SOCKET}; udp.bind(('', 51820)); signal.pause()\""
+        ),
+    );
+    until(60, "the port is taken", || cluster.inside("ip netns exec worker ss -uln").contains(":51820"));
+
+    let agent = format!(
+        "ip netns exec worker timeout 60 {} agent --server https://{}:6443 --token-file {}/server/node-token \
+         --data-dir {} --node-name worker --node-ip 172.30.0.3 --cgroup-root {}",
+        binary().display(),
+        machine::NODE,
+        cluster.data().display(),
+        worker.data().display(),
+        worker.cgroup()
+    );
+    // The second attempt has its certificates already.
+    for (flags, remedy) in
+        [("", "restarting every server with"), ("--pod-network vxlan", "remove --flannel-backend")]
+    {
+        let error = cluster.try_inside(&format!("{agent} {flags}")).expect_err("refused");
+        assert!(error.contains("the cluster encrypts its pod traffic") && error.contains(remedy), "{error}");
+    }
+    assert!(cluster.try_kubectl("get node worker").is_err());
+}
+
 #[test]
 fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
-    let cluster = Cluster::start("wireguard", Form::Server);
+    let cluster = Cluster::start_with_vxlan("wireguard");
     let web = start_two_pods(&cluster);
     cluster.apply(PEER);
     until(60, "a route through VXLAN", || send_to_peer(&cluster).is_ok());
@@ -79,6 +123,9 @@ fn a_node_without_wireguard_says_so_and_sends_nothing_in_the_clear() {
     let conflicts = "events --field-selector reason=PortConflict";
     cluster.wait_for(60, conflicts, ".items[*].message", |messages| messages.contains("the pod network"));
     cluster.kubectl("delete service vpn");
+
+    the_backend_outlasts_its_flag_and_its_record(&cluster);
+    a_node_that_cannot_follow_is_refused(&cluster);
 
     restart(&cluster, "--flannel-backend vxlan");
     cluster.wait_for(120, NODE, READY, |ready| ready.contains("\"True\""));

@@ -196,7 +196,7 @@ fn rules_are_written_beside_a_newer_nfts_set_and_later_failures_are_reported() {
 
 #[test]
 fn a_firewall_and_a_small_mtu_are_found_but_a_default_deny_policy_is_no_failure() {
-    let cluster = Cluster::start("self-test-network", Form::Server);
+    let cluster = Cluster::start_with_vxlan("self-test-network");
     wait_until_passed(&cluster.data(), "DNS at");
     cluster.apply(DENY_ALL);
 

@@ -30,12 +30,12 @@ pub fn check(setup: &Setup) -> Vec<Finding> {
     if !matches!(node.runtime, Runtime::Builtin { .. }) {
         findings.push(check_program("iptables", "iptables", false, "pods with a hostPort do not start"));
     }
-    findings.push(check_program(
-        "nft",
-        "nftables",
-        node.kube_proxy,
-        "Services and NetworkPolicies do not work",
-    ));
+    // Skiff's own pod network starts no container before its port is bound.
+    findings.push(if node.cni_plugins.is_some() {
+        check_program("nft", "nftables", true, "pods do not start")
+    } else {
+        check_program("nft", "nftables", node.kube_proxy, "Services and NetworkPolicies do not work")
+    });
     findings.push(check_nfs_helper());
     if !Path::new("/proc/sys/net/bridge").is_present() {
         findings.push(check_program("modprobe", "kmod", true, "the module br_netfilter cannot be loaded"));

@@ -388,7 +388,7 @@ fn kubelet_config(node: &NodeFlags, tls: ServerTls, pod_mtu: Option<u32>) -> Res
     let address = node.address();
     let mut config = node.base_kubelet_config()?;
     config.node_ips = node.addressing.node_ips();
-    if !node.disable_kube_proxy {
+    if !node.disable_kube_proxy || node.backend.mode().is_some() {
         config.required_programs.push("nft".into());
     }
 

@@ -110,12 +110,11 @@ impl BridgeRepairer {
 
     /// Covers the sandboxes that an earlier release started, and ports whose alias was cleared.
     async fn bind_running_sandboxes(&self) {
-        if self.runtime.is_none() {
-            return;
-        }
+        let observed = self.workers.all_observed();
+        let sandboxes: Vec<_> = observed.iter().filter_map(|pod| pod.ready_sandbox()).collect();
+        self.guard.retain_sandboxes(|id| sandboxes.iter().any(|sandbox| sandbox.id == id));
 
-        for pod in self.workers.all_observed() {
-            let Some(sandbox) = pod.ready_sandbox() else { continue };
+        for sandbox in sandboxes {
             if let Err(error) = self.guard.bind(&sandbox.id, &sandbox.ips).await {
                 // It may have stopped meanwhile. The next check tries again.
                 tracing::info!(

@@ -32,7 +32,7 @@ use crate::pod_evidence::PodEvidence;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
 use crate::podspec::PodCgroupNames;
-use crate::port_guard::PortGuard;
+use crate::port_guard::{PortGuard, RuntimeOrigin};
 use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
@@ -100,7 +100,9 @@ impl Kubelet {
         let pauser =
             PodPauser::new(context.clone(), runtime.clone(), groups.clone(), config.data_dir.clone(), None);
         let limits = Limits { thresholds: config.pressure.thresholds.clone() };
-        let visible_runtime = config.managed_runtime().map(|_| runtime.clone());
+        let origin =
+            if config.managed_runtime().is_some() { RuntimeOrigin::Managed } else { RuntimeOrigin::External };
+        let port_guard = PortGuard::new(config.paths(), runtime.clone(), origin, context.tasks.clone());
 
         Self {
             deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),
@@ -115,7 +117,7 @@ impl Kubelet {
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
             cut_off_sandboxes: CutOffSandboxes::default(),
-            port_guard: Arc::new(PortGuard::new(config.paths(), visible_runtime, context.tasks.clone())),
+            port_guard: Arc::new(port_guard),
             evidence: config.self_test.clone().unwrap_or_default().evidence,
             cpus: Arc::default(),
             devices: DeviceManager::new(context.clone(), &config),

@@ -5,6 +5,7 @@
 
 mod rules;
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,10 +27,20 @@ use crate::runtime::Runtime;
 /// How long to wait after the tables were restored, or could not be.
 const MIN_REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Who runs the container runtime.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RuntimeOrigin {
+    Managed,
+    /// It may not name its sandboxes' namespaces, and those may not be visible here.
+    External,
+}
+
 pub(crate) struct PortGuard {
     paths: Paths,
-    /// `None` if its processes may not be visible here.
-    runtime: Option<Arc<dyn Runtime>>,
+    runtime: Arc<dyn Runtime>,
+    origin: RuntimeOrigin,
+    /// The sandboxes of an external runtime whose ports cannot be found.
+    unbound: offload::Mutex<BTreeSet<String>>,
     nft: NftProgram,
     /// Held while aliases are written, so that the mark of a new port does not replace its owner.
     aliases: Mutex<()>,
@@ -48,10 +59,12 @@ struct Applied {
 }
 
 impl PortGuard {
-    pub fn new(paths: Paths, runtime: Option<Arc<dyn Runtime>>, tasks: TaskTracker) -> Self {
+    pub fn new(paths: Paths, runtime: Arc<dyn Runtime>, origin: RuntimeOrigin, tasks: TaskTracker) -> Self {
         Self {
             paths,
             runtime,
+            origin,
+            unbound: offload::Mutex::default(),
             nft: NftProgram::new(tasks),
             aliases: Mutex::default(),
             applied: Mutex::default(),
@@ -66,6 +79,7 @@ impl PortGuard {
     /// Returns once the sandbox's packets pass the IP hooks and its port is bound, or at once if it is not on Skiff's bridge.
     pub async fn bind(&self, sandbox: &str, ips: &[String]) -> Result<()> {
         if self.is_bound(sandbox).await
+            || self.unbound.lock().contains(sandbox)
             || !ips.iter().any(|ip| network::is_allocated(ip, &self.paths.ipam_dir()))
         {
             return Ok(());
@@ -77,21 +91,45 @@ impl PortGuard {
 
         let bridge = PodBridge::new(BRIDGE, &subnets);
         on_bridge(&bridge, |bridge, socket| bridge.ensure_filtered(socket)).await?;
-        let Some(runtime) = &self.runtime else { return Ok(()) };
 
-        let namespace = open_network_namespace(runtime.as_ref(), sandbox).await?;
+        let description = describe_sandbox(self.runtime.as_ref(), sandbox).await?;
+        match self.record_owner(&bridge, sandbox, description, ips).await {
+            Ok(()) => self.sync(&bridge).await,
+            Err(error) if self.origin == RuntimeOrigin::External => {
+                tracing::warn!(
+                    sandbox,
+                    error = format!("{error:#}"),
+                    "cannot find a sandbox's port, so its pod can send from the address of another"
+                );
+                self.unbound.lock().insert(sandbox.to_owned());
+                Ok(())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Forgets the sandboxes that have ended.
+    pub fn retain_sandboxes(&self, is_running: impl Fn(&str) -> bool) {
+        self.unbound.lock().retain(|sandbox| is_running(sandbox));
+    }
+
+    async fn record_owner(
+        &self,
+        bridge: &PodBridge,
+        sandbox: &str,
+        description: Option<String>,
+        ips: &[String],
+    ) -> Result<()> {
+        let namespace = open_described_namespace(description)?;
         let addresses: Vec<IpAddr> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
         let id = sandbox.to_owned();
-        let lock = self.lock_aliases().await;
-        let recording = on_bridge(&bridge, move |bridge, socket| {
-            bridge.record_owner(socket, &namespace, &id, &addresses)
-        });
+        let _lock = self.lock_aliases().await;
+        let recording =
+            on_bridge(bridge, move |bridge, socket| bridge.record_owner(socket, &namespace, &id, &addresses));
         if recording.await? == PodPort::Deleted {
             bail!("the sandbox has no port on the bridge {BRIDGE}");
         }
-        drop(lock);
-
-        self.sync(&bridge).await
+        Ok(())
     }
 
     async fn is_bound(&self, sandbox: &str) -> bool {
@@ -177,8 +215,16 @@ pub(crate) async fn on_bridge<T: Send + 'static>(
 
 /// The namespace that has the sandbox's end of its veth pair.
 pub(crate) async fn open_network_namespace(runtime: &dyn Runtime, sandbox: &str) -> Result<File> {
-    let info = runtime.sandbox_info(sandbox).await?;
-    let details: Value = serde_json::from_str(info.get("info").context("the runtime describes no sandbox")?)?;
+    open_described_namespace(describe_sandbox(runtime, sandbox).await?)
+}
+
+/// The JSON of a verbose status, which the CRI leaves to each runtime.
+async fn describe_sandbox(runtime: &dyn Runtime, sandbox: &str) -> Result<Option<String>> {
+    Ok(runtime.sandbox_info(sandbox).await?.remove("info"))
+}
+
+fn open_described_namespace(description: Option<String>) -> Result<File> {
+    let details: Value = serde_json::from_str(&description.context("the runtime describes no sandbox")?)?;
 
     // The process of a runtime with its own kernel, such as gVisor or Kata, need not be in that namespace.
     let namespaces = details["runtimeSpec"]["linux"]["namespaces"].as_array().into_iter().flatten();

@@ -265,12 +265,39 @@ fn a_pod_of_containerd_sends_only_from_its_own_addresses() {
     pods_send_only_from_their_own_addresses("forged-containerd", Runtime::Containerd);
 }
 
+#[test]
+fn a_pod_of_an_external_runtime_sends_only_from_its_own_addresses() {
+    pods_send_only_from_their_own_addresses("forged-external", Runtime::Unset);
+}
+
+/// Starts a containerd as its administrator would, and returns the flag for it.
+fn start_external_runtime(cluster: &Cluster) -> String {
+    use_private_directories(cluster);
+    let directory = cluster.state().display();
+    let config = format!(
+        r#"version = 2
+           root = "{directory}/containerd"
+           [plugins."io.containerd.grpc.v1.cri"]
+           sandbox_image = "skiff.local/pause:1"
+           restrict_oom_score_adj = true
+           containerd.snapshotter = "native"
+           cni = {{ bin_dir = "/usr/lib/cni", conf_dir = "{directory}/net.d" }}"#
+    );
+    std::fs::write(cluster.state().join("containerd.toml"), config).expect("a file");
+    cluster.start_program("containerd.log", &format!("exec containerd --config {directory}/containerd.toml"));
+    until(60, "containerd listens", || cluster.try_inside("ctr version").is_ok());
+    "--container-runtime-endpoint unix:///run/containerd/containerd.sock".to_owned()
+}
+
 fn pods_send_only_from_their_own_addresses(name: &str, runtime: Runtime) {
     let cluster = Cluster::machine(name, Form::Server).with_runtime(runtime);
     cluster.inside("sysctl -w net.bridge.bridge-nf-call-iptables=0 net.bridge.bridge-nf-call-ip6tables=0");
     cluster.inside(&format!("ip address add {NODE_V6}/64 dev node0 nodad"));
     cluster.prepare();
-    let arguments = cluster.server_arguments().replace(NODE, &format!("{NODE},{NODE_V6}"));
+    let mut arguments = cluster.server_arguments().replace(NODE, &format!("{NODE},{NODE_V6}"));
+    if runtime == Runtime::Unset {
+        arguments = format!("{arguments} {}", start_external_runtime(&cluster));
+    }
     start(&cluster, &format!("{arguments} {DUAL_STACK}"));
     let names = ["client", "web", "third"];
     cluster.apply(&(SERVICE.to_owned() + &names.map(|name| pod(name, "")).concat()));

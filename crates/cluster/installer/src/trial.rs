@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
+use host::bind_mounts::is_same_file;
 use offload::PathExt;
 use offload::fs::{File, TryLockError};
 
@@ -146,6 +147,48 @@ impl Trial {
     }
 }
 
+/// What an upgrade means for a running binary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// The previous binary may still be put back.
+    OnTrial,
+    /// It stays.
+    Kept,
+    /// Another one is installed, and a restart will follow.
+    Replaced,
+}
+
+impl Standing {
+    /// That of the binary which this process runs.
+    pub fn of_this_process() -> Self {
+        if !is_installed_binary() {
+            return Self::Kept;
+        }
+        // Only the drop-in differs between the roles.
+        Self::of(Path::new("/proc/self/exe"), &Trial::of("agent"))
+    }
+
+    /// Waits while this process is on trial.
+    pub async fn after_trial() -> Self {
+        loop {
+            match Self::of_this_process() {
+                Self::OnTrial => tokio::time::sleep(WATCH_INTERVAL).await,
+                standing => return standing,
+            }
+        }
+    }
+
+    fn of(running: &Path, trial: &Trial) -> Self {
+        // In this order, a rollback in between is not taken for a commit.
+        let is_open = trial.is_open();
+        match (is_same_file(running, &trial.installed), is_open) {
+            (false, _) => Self::Replaced,
+            (true, true) => Self::OnTrial,
+            (true, false) => Self::Kept,
+        }
+    }
+}
+
 /// Runs in the service from its start, and cleans up after an upgrade that has died or dies later. Otherwise a new binary that
 /// does start would stay on trial, and be replaced at some restart months later.
 pub async fn watch(role: &str) -> Result<()> {
@@ -236,6 +279,23 @@ pub(crate) mod tests {
             trial.roll_back().expect("the service cleans up");
             assert!(!trial.is_open(), "crash {index}");
             assert_eq!(start_service(&trial).await, expected, "crash {index}");
+        }
+    }
+
+    #[test]
+    fn a_binary_can_tell_a_commit_from_a_rollback() {
+        type Step = fn(&Trial) -> Result<()>;
+        for (end, expected) in
+            [(Trial::commit as Step, Standing::Kept), (Trial::roll_back, Standing::Replaced)]
+        {
+            let (root, trial) = machine_with_staged("v2");
+            let running = root.path().join("running");
+            std::fs::hard_link(&trial.staged, &running).expect("a link");
+
+            trial.begin().expect("installed");
+            assert_eq!(Standing::of(&running, &trial), Standing::OnTrial);
+            end(&trial).expect("ended");
+            assert_eq!(Standing::of(&running, &trial), expected);
         }
     }
 

@@ -15,7 +15,7 @@ use host::nft::{NftError, NftProgram};
 use host::tunables::keep_sysctls;
 use tokio::sync::watch;
 
-use crate::access::{self, Access, Clients};
+use crate::access::{self, Access, Clients, UpgradeTrial};
 use crate::plan::{Backend, Mode, pod_mtu};
 use crate::wireguard::{self, Tunnel, TunnelError};
 use crate::{Config, firewall};
@@ -67,6 +67,7 @@ impl NodeNetwork {
         mut ranges: NodeRanges,
         bridge: &'static str,
         clients: Clients,
+        trial: Option<UpgradeTrial>,
     ) -> Result<Self, NodeNetworkError> {
         let pods = parse_cidrs(&ranges.pods)?;
         let services = parse_cidrs(&ranges.services)?;
@@ -93,7 +94,7 @@ impl NodeNetwork {
             services: services.clone(),
             clients,
         };
-        let access = Access::install(settings, &nft).await.map_err(NetworkError::from)?;
+        let access = Access::install(settings, &nft, trial).await.map_err(NetworkError::from)?;
 
         let filtered_bridges = if overlay.is_some() { FilteredBridges::Own } else { FilteredBridges::All };
         prepare_node_with(&ranges, filtered_bridges).await?;

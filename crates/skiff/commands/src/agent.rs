@@ -12,6 +12,7 @@ use data_dir::lock::RoleLock;
 use futures::TryFutureExt as _;
 use host::nft::NftProgram;
 use installer::cluster_upgrade::machine::LocalMachine;
+use installer::trial::Standing;
 use join::agent::LocalNode;
 use join::failover::LocalClients;
 use join::revocation::NodeDeleted;
@@ -22,6 +23,7 @@ use kube_proxy::test_service::TestService;
 use kubelet::config::ServerTls;
 use kubelet::log_links::POD_LOGS;
 use kubelet::managed_runtime::runtime_socket;
+use pod_network::access::UpgradeTrial;
 use pod_network::node::NodeNetwork;
 use self_test::TestedNode;
 use settings::cluster::{Adoption, ClusterSettings};
@@ -92,7 +94,7 @@ async fn start_components(
         unmasqueraded: node.backend.unmasqueraded(),
         ..Ranges::new(&node_ranges.pods, &node_ranges.services)
     };
-    let network = prepare_network(node).await?;
+    let network = prepare_network(node, base).await?;
 
     let mut components: JoinSet<Result<()>> = JoinSet::new();
     let mut kubelet = kubelet_config(node, credentials.tls, network.pod_mtu())?;
@@ -190,12 +192,29 @@ fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
     }
 }
 
-async fn prepare_network(node: &NodeFlags) -> Result<NodeNetwork> {
+async fn prepare_network(node: &NodeFlags, base: &BaseContext) -> Result<NodeNetwork> {
     let addresses = node.addressing.node_ips();
     let ranges = node.addressing.node_ranges();
     let (backend, bridge) = (node.pod_network()?, kubelet::network::BRIDGE);
     let clients = node.routing.clients(&node.backend, node.cloud.cloud_provider.is_some());
-    Ok(NodeNetwork::prepare(node.name()?, backend, &addresses, ranges, bridge, clients).await?)
+    let trial = follow_upgrade_trial(base);
+    Ok(NodeNetwork::prepare(node.name()?, backend, &addresses, ranges, bridge, clients, trial).await?)
+}
+
+/// `None` unless an upgrade may still replace this binary with the previous one.
+fn follow_upgrade_trial(base: &BaseContext) -> Option<UpgradeTrial> {
+    if Standing::of_this_process() != Standing::OnTrial {
+        return None;
+    }
+
+    let trial = UpgradeTrial::default();
+    let (passed, shutdown) = (trial.clone(), base.shutdown.clone());
+    base.tasks.spawn_boxed(async move {
+        if shutdown.run_until_cancelled(Standing::after_trial()).await == Some(Standing::Kept) {
+            passed.notify_one();
+        }
+    });
+    Some(trial)
 }
 
 /// The kubelet listens only after the join. This reports a port conflict before any CSR is created.

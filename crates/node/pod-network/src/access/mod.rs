@@ -46,15 +46,29 @@ struct State {
     forwarding: ForwardingRecord,
     /// The script that the kernel is known to have.
     applied: Option<String>,
+    /// While this is set, no rules are written.
+    trial: Option<UpgradeTrial>,
 }
+
+/// An upgrade that may still be rolled back. Notify it once that is ruled out.
+///
+/// 0.5 would neither update nor remove the table, and so never admit a later node. A node without one therefore waits.
+pub type UpgradeTrial = Arc<Notify>;
 
 impl Access {
     /// Installs the rules. Call it before forwarding is turned on. Needs no API server.
     ///
     /// If nftables fails, the agent must still look after its pods, and [`Self::keep`] retries.
-    pub async fn install(settings: Settings, nft: &dyn Nft) -> Result<Self, LinkError> {
+    pub async fn install(
+        settings: Settings,
+        nft: &dyn Nft,
+        trial: Option<UpgradeTrial>,
+    ) -> Result<Self, LinkError> {
         let mut state = State { observed: adopt(&settings, nft).await?, ..State::default() };
         state.record_forwarding(&settings)?;
+        if !state.observed.has_table && state.observed.separate.is_empty() {
+            state.trial = trial;
+        }
         state.apply(&settings, nft).await;
         Ok(Self { settings, state: Arc::new(Mutex::new(state)) })
     }
@@ -108,7 +122,8 @@ impl Access {
                 state.observed.services = with_added_cidrs(&[], service_cidrs.list().into_iter());
             }
             state.apply(&self.settings, nft).await;
-            let has_failed = state.applied.is_none();
+            let trial = state.trial.clone();
+            let has_failed = state.applied.is_none() && trial.is_none();
             drop(state);
 
             let tampered = async {
@@ -120,6 +135,7 @@ impl Access {
                 () = first_list(nodes), if listed_nodes.is_none() => {}
                 () = service_cidrs.synced(), if !has_cidrs => {}
                 () = backoff.wait(), if has_failed => {}
+                () = passed(trial) => self.state.lock().await.trial = None,
                 signal = tampered => {
                     signal.ok_or_else(|| NftError::Connection(ErrorKind::BrokenPipe.into()))?;
                     self.state.lock().await.applied = None;
@@ -155,7 +171,7 @@ impl State {
     /// Applies the rules, unless the kernel has them. A failure is logged.
     async fn apply(&mut self, settings: &Settings, nft: &dyn Nft) {
         let script = rules::script(settings, &self.observed);
-        if self.applied.as_ref() == Some(&script) {
+        if self.trial.is_some() || self.applied.as_ref() == Some(&script) {
             return;
         }
 
@@ -183,6 +199,13 @@ async fn first_list(nodes: Option<&Informer<Node>>) {
     }
 }
 
+async fn passed(trial: Option<UpgradeTrial>) {
+    match trial {
+        Some(trial) => trial.notified().await,
+        None => std::future::pending().await,
+    }
+}
+
 /// What an earlier agent left in the kernel. One of 0.5 has no table, but routes to the other nodes.
 async fn adopt(settings: &Settings, nft: &dyn Nft) -> Result<Observed, LinkError> {
     if settings.mode.is_none() {
@@ -199,6 +222,7 @@ async fn adopt(settings: &Settings, nft: &dyn Nft) -> Result<Observed, LinkError
     for family in settings.families() {
         match nft.list(family, TABLE).await {
             Ok(Some(listing)) => {
+                observed.has_table = true;
                 observed.nodes.extend(rules::listed_elements(&listing, NODES_SET).iter().map(IpNet::addr));
                 observed.services.extend(rules::listed_elements(&listing, SERVICES_SET));
             }

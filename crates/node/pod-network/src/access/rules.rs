@@ -71,6 +71,8 @@ pub(super) struct Observed {
     pub services: Vec<IpNet>,
     /// Whether there is a VXLAN device, which an earlier backend may have left.
     pub has_vxlan: bool,
+    /// Whether an earlier agent has left these rules.
+    pub has_table: bool,
     pub separate: SeparateLinks,
 }
 
@@ -136,8 +138,11 @@ impl Table<'_> {
                 r#"iifname {{ "lo", "{}", "{DEVICE}", "{WIREGUARD_DEVICE}" }} accept"#,
                 self.settings.bridge
             ),
-            format!("{ip} saddr @{NODES_SET} accept"),
         ];
+        // With WireGuard, nodes come only through the tunnel. Any machine on the link could take a node's address.
+        if self.settings.mode != Some(Mode::WireGuard) {
+            rules.push(format!("{ip} saddr @{NODES_SET} accept"));
+        }
 
         let mut sources = self.settings.clients.allowed.clone();
         if self.settings.mode.is_some_and(Mode::uses_direct_routes) {

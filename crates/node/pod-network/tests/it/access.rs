@@ -3,7 +3,7 @@
 use host::nft::NftProgram;
 use host::process::run;
 use pod_network::Mode;
-use pod_network::access::{Access, Clients, Settings};
+use pod_network::access::{Access, Clients, Settings, UpgradeTrial};
 
 use super::{isolated, line, planned};
 
@@ -21,7 +21,11 @@ fn settings(mode: Option<Mode>) -> Settings {
 
 /// Starts as an agent does, and returns the ruleset on one line.
 async fn install(settings: Settings) -> String {
-    Access::install(settings, &NftProgram::new(Default::default())).await.expect("installed");
+    install_during(None, settings).await
+}
+
+async fn install_during(trial: Option<UpgradeTrial>, settings: Settings) -> String {
+    Access::install(settings, &NftProgram::new(Default::default()), trial).await.expect("installed");
     let listing = run("nft", &["list", "ruleset"]).await.expect("listed").stdout;
     String::from_utf8_lossy(&listing).split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -48,14 +52,38 @@ fn the_nodes_and_ranges_that_the_kernel_knows_stay_admitted() {
     }
 }
 
+fn set_forwarding(value: &str) {
+    for name in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
+        std::fs::write(format!("/proc/sys/net/{name}"), value).expect("a sysctl");
+    }
+}
+
+#[test]
+fn with_wireguard_the_address_of_a_node_admits_nobody() {
+    isolated(async |_| {
+        assert!(install(settings(Some(Mode::Direct))).await.contains("saddr @nodes accept"));
+        let rules = install(settings(Some(Mode::WireGuard))).await;
+        assert!(rules.contains("jump admit") && !rules.contains("@nodes accept"), "{rules}");
+    });
+}
+
+#[test]
+fn an_upgrade_on_trial_creates_no_table_but_updates_one() {
+    isolated(async |_| {
+        let trial = || Some(UpgradeTrial::default());
+        set_forwarding("1");
+        assert_eq!(install_during(trial(), settings(Some(Mode::Vxlan))).await, "");
+
+        install(settings(Some(Mode::Vxlan))).await;
+        let mut opened = settings(Some(Mode::Vxlan));
+        opened.clients.allowed.push("192.0.2.0/24".parse().unwrap());
+        assert!(install_during(trial(), opened).await.contains("192.0.2.0/24"));
+    });
+}
+
 #[test]
 fn with_another_plugin_only_a_host_that_did_not_forward_gets_rules() {
     isolated(async |_| {
-        let set_forwarding = |value| {
-            for name in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-                std::fs::write(format!("/proc/sys/net/{name}"), value).expect("a sysctl");
-            }
-        };
         set_forwarding("1");
         assert!(install(settings(Some(Mode::Vxlan))).await.contains("jump admit"));
         assert_eq!(install(settings(None)).await, "");

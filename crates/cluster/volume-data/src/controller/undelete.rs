@@ -120,8 +120,8 @@ async fn find(
     let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
     match reply.found.filter(|found| may_have(&found.volume, namespace, &owner.namespace_uid, request)) {
         Some(found) if request.access_since > Some(found.volume.revision.unwrap_or_default()) => bail!(
-            "volume {} was deleted before the last change of the role binding that gives you access, so only an administrator \
-             can bring it back",
+            "volume {} was deleted before the last change of the role or binding that gives you access, so only an \
+             administrator can bring it back",
             found.volume.volume
         ),
         Some(found) => Ok((found, owner)),

@@ -5,11 +5,14 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::volume_record::RECORD;
 use pod_rules::volume_status::{Action, REQUEST, Request};
+use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
 use crate::authz::Authorizer;
 use crate::authz::rbac::{self, SubjectKind};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
+
+const CONTROLLERS_GROUP: &str = "system:serviceaccounts:kube-system";
 
 /// Writes into a request to undelete a volume since when its user has had access. Like the history, the controller then gives
 /// nobody what was deleted before that.
@@ -34,9 +37,15 @@ pub async fn mark_undeletion(
     Ok(())
 }
 
-/// The revision of the oldest binding that lets the user create pods in the namespace. Other authorizers prove no earlier access.
+/// The revision since which a binding and its role let the user create pods in the namespace. Other authorizers prove no earlier
+/// access.
 async fn find_oldest_access(write: &Write<'_, '_>) -> Result<u64, ApiError> {
     let user = write.request.user;
+    // A controller copies the request from a template, such as a StatefulSet's, whose author is unknown.
+    if user.in_group(CONTROLLERS_GROUP) {
+        return Ok(u64::MAX);
+    }
+
     let namespace = &write.request.info.namespace;
     let create_pods = RequestInfo { namespace: namespace.clone(), ..permission("create", "", "pods") };
     let is_user = |subject: rbac::BoundSubject| match subject.kind {
@@ -58,11 +67,28 @@ async fn find_oldest_access(write: &Write<'_, '_>) -> Result<u64, ApiError> {
             let (kind, role) = (binding.str_at("/roleRef/kind"), binding.str_at("/roleRef/name"));
             let rules = write.authorizer.rbac().role_rules(kind, role, scope).await?;
             if rules.is_some_and(|rules| rules.iter().any(|rule| rule.allows(&create_pods))) {
-                oldest = oldest.min(meta::resource_version(&binding).parse().unwrap_or(u64::MAX));
+                let role_changed = find_role_change(write.lookup, kind, role, scope).await?;
+                oldest = oldest.min(revision_of(&binding).max(role_changed));
             }
         }
     }
     Ok(oldest)
+}
+
+/// The revision of a role's last change. That of an aggregated one does not count, since each new operator changes `edit`.
+async fn find_role_change(
+    lookup: &dyn Lookup,
+    kind: &str,
+    name: &str,
+    namespace: &str,
+) -> Result<u64, ApiError> {
+    let (plural, namespace) = if kind == "Role" { ("roles", namespace) } else { ("clusterroles", "") };
+    let Some(role) = lookup.get(rbac::GROUP, plural, namespace, name).await? else { return Ok(u64::MAX) };
+    Ok(if role["aggregationRule"].is_null() { revision_of(&role) } else { 0 })
+}
+
+fn revision_of(object: &Value) -> u64 {
+    meta::resource_version(object).parse().unwrap_or(u64::MAX)
 }
 
 /// Checks a write of a PVC.

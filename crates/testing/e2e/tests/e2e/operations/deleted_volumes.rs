@@ -123,15 +123,13 @@ fn a_team_gets_its_own_deleted_volume_back_and_never_that_of_an_earlier_namespac
         "-n shop get pvc db -o jsonpath={.spec.resources.requests.storage}/{.status.capacity.storage}";
     assert_eq!(cluster.kubectl(sizes), "1Mi/5Mi");
 
+    cluster.kubectl("-n shop create role widened --verb get --resource pods");
+    cluster.kubectl("-n shop create rolebinding widened --role widened --user newcomer");
     shop.delete("db");
     until(60, "the team sees it", || shop.team("volume list").is_ok_and(|list| list.contains("DELETED PVC")));
     assert_eq!(cluster.inside(&format!("stat -c %a {}/storage/.deleted", cluster.data().display())), "700");
     assert_refused(shop.team("volume purge db"), "only an administrator");
-    users::user_command(cluster, "add newcomer -n shop --role admin >newcomer").expect("added");
-    let newcomer = cluster.state().join("newcomer");
-    until(30, "the newcomer has access", || shop.skiff("volume list", &newcomer).is_ok());
-    assert_refused(shop.skiff("volume undelete db --as taken", &newcomer), "was deleted before");
-    cluster.kubectl("-n shop delete pvc taken --ignore-not-found --timeout=60s");
+    a_newcomer_is_refused(&shop, volume.trim_start_matches("pv/"));
     shop.team("volume undelete db --as old").expect("brought back");
     shop.create_pod("old");
     assert_eq!(shop.run("old", "cat /data/file"), "rows");
@@ -412,4 +410,31 @@ fn each_of_500_deleted_volumes_is_listed_and_can_be_brought_back_or_purged() {
         assert_refused(shop.admin(&format!("volume purge {claim}")), "no node keeps");
     }
     assert_eq!(cluster.inside(&format!("ls {shelf} | wc -l")), "500");
+}
+
+/// Neither her old binding to a role that has grown since, nor the old binding of a controller, gets her the deleted PV `volume`.
+fn a_newcomer_is_refused(shop: &Shop, volume: &str) {
+    let cluster = &shop.0;
+    cluster.kubectl(
+        r#"-n shop patch role widened --type json -p '[{"op": "add", "path": "/rules/0/verbs/-", "value": "create"}]'"#,
+    );
+    users::user_command(cluster, "add newcomer -n shop --role admin >newcomer").expect("added");
+    let newcomer = cluster.state().join("newcomer");
+    until(30, "the newcomer has access", || shop.skiff("volume list", &newcomer).is_ok());
+    assert_refused(shop.skiff("volume undelete db --as taken", &newcomer), "was deleted before");
+    cluster.kubectl("-n shop delete pvc taken --ignore-not-found --timeout=60s");
+
+    cluster.apply(&format!(
+        r#"{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: set, namespace: shop}}, spec: {{selector: {{matchLabels: {{a: b}}}},
+           template: {{metadata: {{labels: {{a: b}}}}, spec: {{containers: [{{name: c, image: x}}]}}}},
+           volumeClaimTemplates: [{{
+             metadata: {{name: v, annotations: {{volume.skiff.dev/request: "{{\"id\": \"r\", \"action\": \"Undelete\", \"to\": \"skiff-node\"}}"}}}},
+             spec: {{volumeName: {volume}, storageClassName: local-path, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}]}}}}"#
+    ));
+    until(30, "the template's request is refused", || {
+        cluster
+            .try_kubectl("-n shop get pvc v-set-0 -o yaml")
+            .is_ok_and(|pvc| pvc.contains("was deleted before"))
+    });
+    cluster.kubectl("-n shop delete statefulset/set pvc/v-set-0 --timeout=60s");
 }

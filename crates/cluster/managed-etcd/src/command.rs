@@ -9,6 +9,7 @@ use api_client::options::BaseContext;
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use data_dir::inspection::{DamagedFile, Inspection, Outcome};
+use data_dir::layout::REMOVALS_GAP;
 use data_dir::lock::RoleLock;
 use datastore::DatastoreFlags;
 use small_code::StableSort;
@@ -189,6 +190,8 @@ async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership)
         bail!("the cluster has a quorum; use `skiff etcd remove` for members that are lost");
     }
 
+    // This member may have been off or cut off while the lost ones removed a user.
+    pki::write_private(&member.files.data_dir.join(REMOVALS_GAP), b"1\n")?;
     pki::write_private(&member.files.reset_marker(), b"")?;
     member.record.force_new_cluster = true;
     let members = tokio::time::timeout(RESET_TIMEOUT, member.wait_until_ready()).await;
@@ -196,6 +199,10 @@ async fn reset(files: MemberFiles, record: MemberRecord, membership: Membership)
     members.context("etcd did not start in time")??;
 
     println!("{} is now the only member. Start this server, then join new ones", escape(&member.name));
+    println!(
+        "it may have missed a removal, so users' certificates are suspended: see `skiff user list`, and `skiff user resume` \
+         those who still belong"
+    );
     Ok(())
 }
 

@@ -49,7 +49,7 @@ pub trait RemovalJournal: Debug + Send + Sync {
     /// Replaces them durably.
     fn save(&self, removals: &AccessRecords) -> anyhow::Result<()>;
 
-    /// Whether the store comes from a snapshot, and the journal may lack removals that came after that.
+    /// Whether the store may have gone back in time, and the journal may lack the removals that it has lost.
     fn has_gap(&self) -> bool;
 
     /// Records that the store has a suspension for the gap.

@@ -50,7 +50,7 @@ impl Access {
         if config.journal.has_gap() {
             self.suspend().await?;
             config.journal.close_gap()?;
-            tracing::info!("after this restore, users' certificates are suspended; see `skiff user list`");
+            tracing::info!("after this recovery, users' certificates are suspended; see `skiff user list`");
         }
         Ok(())
     }

@@ -151,6 +151,7 @@ fn three_servers_are_restored_and_recover_from_losing_two() {
 
     let revision =
         first.run("skiff kubectl get secret kept -o jsonpath={.metadata.resourceVersion} 2>/dev/null");
+    first.run("skiff user add ann -n default --role view >ann.kubeconfig");
     for lost in &hosts[1..] {
         lost.machine.switch_off();
         lost.boot_with_empty_disk();
@@ -160,6 +161,9 @@ fn three_servers_are_restored_and_recover_from_losing_two() {
     assert_shows(&first.try_run("skiff etcd reset").expect_err("it runs"), "stop this server first");
     follow(&hosts, "docs/operations/lost-quorum.md", "Steps");
     third.wait_for("skiff kubectl get secret kept -o yaml", "key: dmFsdWU=");
+
+    // The lost members may have removed her.
+    third.wait_for("skiff user list", "ann…suspended");
 
     // A lost member may have been ahead, so a client must list again rather than continue its watch.
     let watch = format!("/api/v1/secrets?watch=true&timeoutSeconds=1&resourceVersion={revision}");

@@ -8,6 +8,7 @@ use pki::access::{Report, Standing, is_person};
 use serde_json::{Value, json};
 
 use super::credential::{self, Cluster, CredentialFlags};
+use super::remove::is_removed;
 use super::{Administrator, bindings, pod_security, server};
 use crate::user_kubeconfig::{parse_name, parse_namespace};
 
@@ -55,7 +56,7 @@ pub(super) async fn add(administrator: &Administrator, report: &Report, flags: &
 
     // All that can be wrong with the flags is found before anything changes.
     let cluster = Cluster::find(administrator, &flags.credential).await?;
-    let earlier = bindings::find_added(client, user, namespace).await?;
+    let mut earlier = bindings::find_added(client, user, namespace).await?;
     let role_path = path::object(bindings::RBAC, None, "clusterroles", &flags.role).context("--role")?;
     let role = server::get(client, &role_path).await?.into_found()?;
     let role = role.with_context(|| {
@@ -69,11 +70,22 @@ pub(super) async fn add(administrator: &Administrator, report: &Report, flags: &
             if pod_security::can_write(&role) {
                 pod_security::enforce_baseline(client, &report.pod_security, &namespace).await?;
             }
+            if pod_security::can_change_level(&role) {
+                eprintln!(
+                    "warning: this role can remove the namespace's Pod Security level, and then take over the nodes; admin cannot"
+                );
+            }
         }
         None if pod_security::can_write(&role) => {
             eprintln!("warning: whoever can create pods in all namespaces can take over the nodes");
         }
         None => {}
+    }
+
+    // A restore brings the bindings of a removed person back, and an interrupted removal leaves them.
+    if report.users.get(user).is_some_and(is_removed) {
+        delete_added_bindings(client, user).await?;
+        earlier = None;
     }
 
     let pair = credential::issue(client, user, &[], &flags.credential).await?;
@@ -91,6 +103,16 @@ pub(super) async fn add(administrator: &Administrator, report: &Report, flags: &
     eprintln!("{user:?} has the role {:?} in {}.", flags.role, namespace.unwrap_or("all namespaces"));
 
     credential::print(&cluster, user, namespace, &pair, &flags.credential)
+}
+
+async fn delete_added_bindings(client: &kube::Client, user: &str) -> Result<()> {
+    for binding in bindings::list_all(client).await? {
+        if binding.was_added_for(user) {
+            binding.delete(client).await?;
+            eprintln!("Deleted {binding}, which was left from before the removal of {user:?}.");
+        }
+    }
+    Ok(())
 }
 
 async fn get_or_create_namespace(client: &kube::Client, name: &str) -> Result<Value> {
@@ -138,6 +160,10 @@ pub(super) async fn renew(administrator: &Administrator, report: &Report, flags:
     let cluster = Cluster::find(administrator, &flags.credential).await?;
     let pair = credential::issue(client, user, &groups, &flags.credential).await?;
     credential::try_out(administrator, user, &pair).await.context("the new certificate does not work")?;
+
+    if !groups.is_empty() {
+        eprintln!("{user:?} keeps the groups {groups:?}.");
+    }
 
     let namespace =
         flags.namespace.as_deref().or_else(|| own_bindings.iter().find_map(|binding| binding.namespace()));

@@ -8,6 +8,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::Api;
 use api_client::kubeconfig::Endpoint;
 use api_machinery::clock::{Clock, rfc3339};
+use api_machinery::terminal::escape;
 use clap::Args;
 use controllers::certificates::API_CLIENT;
 use http::Method;
@@ -27,6 +28,7 @@ use crate::user_kubeconfig::{UserKubeconfig, parse_host, parse_lifetime, parse_n
 /// The API's minimum for a CSR.
 const MIN_LIFETIME: Duration = Duration::from_mins(10);
 const SIGNING_TIMEOUT: Duration = Duration::from_secs(60);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flags for a new kubeconfig.
@@ -61,6 +63,14 @@ impl Cluster {
         let server = match &flags.server {
             Some(server) => server.clone(),
             None if is_shareable(&administrator.endpoint) => administrator.endpoint.server.clone(),
+            None if is_direct(&administrator.endpoint) && !responds(&advertised, &authority).await => {
+                eprintln!(
+                    "warning: the cluster does not respond at {}, so the kubeconfig has your URL, which works only on this \
+                     machine; for another, pass --server",
+                    escape(&advertised)
+                );
+                administrator.endpoint.server.clone()
+            }
             None => advertised,
         };
 
@@ -70,15 +80,26 @@ impl Cluster {
     }
 }
 
+/// Whether this machine reaches the cluster there. The address of a local cluster's server exists only in that cluster's network.
+async fn responds(server: &str, authority: &str) -> bool {
+    let Ok(client) = api_client::connect::anonymous(&Endpoint::new(server, authority.as_bytes())) else {
+        return false;
+    };
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, server::get(&client, "/version")).await, Ok(Ok(_)))
+}
+
+/// Whether a client needs nothing but the URL.
+fn is_direct(endpoint: &Endpoint) -> bool {
+    endpoint.tls_server_name.is_none() && endpoint.proxy_url.is_none() && endpoint.path_prefix.is_empty()
+}
+
 /// Whether another machine gets to the API server with nothing but this URL.
 fn is_shareable(endpoint: &Endpoint) -> bool {
-    let is_plain =
-        endpoint.tls_server_name.is_none() && endpoint.proxy_url.is_none() && endpoint.path_prefix.is_empty();
     let is_local = |host: String| {
         host == "localhost"
             || host.parse().is_ok_and(|address: IpAddr| address.is_loopback() || address.is_unspecified())
     };
-    is_plain && parse_host(&endpoint.server).is_some_and(|host| !is_local(host))
+    is_direct(endpoint) && parse_host(&endpoint.server).is_some_and(|host| !is_local(host))
 }
 
 pub(super) async fn issue(
@@ -115,6 +136,8 @@ pub(super) async fn issue(
 
     let signing = tokio::time::timeout(SIGNING_TIMEOUT, wait_for_certificate(&api, approved)).await;
     let certificate = signing.with_context(|| format!("no signer has signed the CSR {name}"))??;
+    // A signer beside a server of 0.5 stores it through that, which lists nothing.
+    server::record_certificate(client, &certificate).await.context("cannot record the certificate")?;
     Ok(CertificatePair { certificate, key })
 }
 

@@ -75,6 +75,17 @@ pub(super) async fn read_report(client: &kube::Client) -> Result<Report> {
     Ok(serde_json::from_value(report)?)
 }
 
+/// Describes the workloads of a namespace whose pods would violate `baseline`.
+pub(super) async fn find_workloads_above_baseline(
+    client: &kube::Client,
+    namespace: &str,
+) -> Result<Vec<String>> {
+    let found =
+        get(client, &format!("{USERS_PATH}/above-baseline?namespace={namespace}")).await?.into_result();
+    let found = found.with_context(|| format!("cannot check the workloads of {namespace}"))?;
+    Ok(found.array_field("workloads").iter().map(|line| escape(line.str_or_empty())).collect())
+}
+
 /// Calls an operation that is about one user.
 pub(super) async fn call(client: &kube::Client, operation: &str, name: &str) -> Result<Value> {
     let name = percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC);

@@ -190,8 +190,18 @@ impl Access {
     pub async fn record_used(&self, certificate: &ClientCertificate) {
         let list = |record: &mut AccessRecord, after_suspension| {
             let is_valid = record.standing(certificate.facts(), after_suspension) == Standing::Valid;
-            if is_valid && self.lacks(record, certificate) {
-                record.list(Certificate { after_suspension, ..certificate.facts().clone() }, self.now());
+            if !is_valid || !self.lacks(record, certificate) {
+                return;
+            }
+
+            let (used, now) = (certificate.facts(), self.now());
+            let previous = record.certificates.last().cloned();
+            record.list(Certificate { after_suspension, ..used.clone() }, now);
+            // The newest stays last, since a renewal takes its groups.
+            if let Some(newer) =
+                previous.filter(|last| last.not_before > used.not_before && last.not_after >= now)
+            {
+                record.list(newer, now);
             }
         };
         if let Err(error) = self.update(certificate.name(), &list).await {

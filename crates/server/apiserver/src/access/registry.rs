@@ -2,12 +2,14 @@
 //! SubjectAccessReview refuses those that have ended.
 
 use api_client::clients::{CERTIFICATE_ID_PREFIX, CREDENTIAL_ID_KEY};
+use api_machinery::meta;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pki::access::Standing;
+use pod_rules::helm::CONTROL_PLANE_LABEL;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
@@ -19,6 +21,7 @@ use crate::authn::{ClientCertificate, usable_token_ids};
 use crate::authz::node::user_of_node;
 use crate::storage::store_error;
 use crate::types::Lookup;
+use crate::watch::CachedObject;
 
 /// Whoever signs for another name could otherwise bring a revoked certificate back, by putting it into a CSR.
 const CLIENT_SIGNERS: [&str; 2] =
@@ -54,9 +57,15 @@ impl Access {
         lookup: &dyn Lookup,
         resource: &Resource,
         name: &str,
+        deleted: &CachedObject,
     ) -> Result<Option<String>, ApiError> {
         if !self.revokes_on_removal(resource, name) {
             return Ok(None);
+        }
+        if deleted.shared_value().is_some_and(|node| meta::label(&node, CONTROL_PLANE_LABEL).is_some()) {
+            return Ok(Some(format!(
+                "deleting node {name:?} does not shut its machine out, because a server has the cluster's keys"
+            )));
         }
 
         let mut ids = usable_token_ids(lookup, self.clock.now()).await?;

@@ -21,7 +21,7 @@ mod node_restriction;
 mod owner_references;
 mod pod_node_selector;
 mod pod_resize;
-mod pod_security;
+pub(crate) mod pod_security;
 mod priority;
 mod runtime_class;
 mod service_account;

@@ -45,7 +45,9 @@ pub async fn delete(
         deleted => deleted?,
     };
 
-    warnings.extend(registry.access.rejoin_warning(&*registry.cache, &call.stored, &call.info.name).await?);
+    warnings.extend(
+        registry.access.rejoin_warning(&*registry.cache, &call.stored, &call.info.name, &object).await?,
+    );
 
     if is_removed && !call.stored.rules.return_deleted_object {
         let value = partial::read(&object.bytes(), &["/metadata/name", "/metadata/uid"])

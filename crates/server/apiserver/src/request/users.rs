@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use store::Revision;
 use tokio::time::Instant;
 
+use crate::admission::pod_security::find_workloads_above_baseline;
 use crate::authn::ClientCertificate;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
@@ -44,6 +45,11 @@ pub async fn serve(
     let operation = parts.uri.path().strip_prefix(USERS_PATH).unwrap_or_default();
     let result = match (&parts.method, operation) {
         (&Method::GET, "") => report(registry).await?,
+        (&Method::GET, "/above-baseline") => {
+            let namespace = query.get("namespace").filter(|namespace| !namespace.is_empty());
+            let namespace = namespace.ok_or_else(|| ApiError::bad_request("the query needs a namespace"))?;
+            json!({"workloads": find_workloads_above_baseline(&*registry.cache, namespace).await?})
+        }
         (&Method::POST, "/remove") => remove(registry, user, parse_name(query)?).await?,
         (&Method::POST, "/resume") => {
             registry.access.resume(parse_name(query)?).await.map_err(store_error)?;
@@ -55,7 +61,9 @@ pub async fn serve(
             let body = body.map_err(|_| ApiError::timeout("timed out reading the request body", 1))??;
             record(registry, &body.bytes).await?
         }
-        (_, "" | "/remove" | "/resume" | "/certificates") => return Err(ApiError::method_not_allowed()),
+        (_, "" | "/above-baseline" | "/remove" | "/resume" | "/certificates") => {
+            return Err(ApiError::method_not_allowed());
+        }
         _ => return Err(ApiError::no_such_path()),
     };
     encode::value_response(&result, Accept::PLAIN)
@@ -93,7 +101,7 @@ async fn record(registry: &Registry, pem: &[u8]) -> Result<Value, ApiError> {
     Ok(json!({}))
 }
 
-/// Responds with the servers that have not confirmed the removal.
+/// Responds with the servers that have confirmed the removal, and those that have not. One that is cut off is in neither list.
 async fn remove(registry: &Registry, user: &UserInfo, name: &str) -> Result<Value, ApiError> {
     if user.name == name {
         return Err(ApiError::bad_request(
@@ -107,23 +115,31 @@ async fn remove(registry: &Registry, user: &UserInfo, name: &str) -> Result<Valu
 
     let deadline = Instant::now() + CONFIRMATION_TIMEOUT;
     loop {
-        let unconfirmed = servers_behind(registry, revision).await?;
-        if unconfirmed.is_empty() || Instant::now() >= deadline {
-            return Ok(json!({"unconfirmed": unconfirmed}));
+        let servers = read_confirmations(registry, revision).await?;
+        if servers.unconfirmed.is_empty() || Instant::now() >= deadline {
+            return Ok(json!({"confirmed": servers.confirmed, "unconfirmed": servers.unconfirmed}));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn servers_behind(registry: &Registry, revision: Revision) -> Result<Vec<SocketAddr>, ApiError> {
-    let mut behind = Vec::new();
+#[derive(Default)]
+struct Confirmations {
+    confirmed: Vec<SocketAddr>,
+    unconfirmed: Vec<SocketAddr>,
+}
+
+async fn read_confirmations(registry: &Registry, revision: Revision) -> Result<Confirmations, ApiError> {
+    let mut servers = Confirmations::default();
     // The Leases in an embedded store are left from a snapshot.
-    let Some(own) = registry.access.shared_as() else { return Ok(behind) };
+    let Some(own) = registry.access.shared_as() else { return Ok(servers) };
 
     for server in server_leases::announced(&*registry.cache, own.port()).await? {
-        if !registry.access.has_applied(server, revision).await.map_err(store_error)? {
-            behind.push(server);
+        if registry.access.has_applied(server, revision).await.map_err(store_error)? {
+            servers.confirmed.push(server);
+        } else {
+            servers.unconfirmed.push(server);
         }
     }
-    Ok(behind)
+    Ok(servers)
 }

@@ -319,6 +319,30 @@ fn existing_pod_warnings(
     Ok(warnings)
 }
 
+/// The workloads of a namespace whose next pods `baseline` would reject. They may have none now, like a CronJob.
+pub async fn find_workloads_above_baseline(
+    lookup: &dyn Lookup,
+    namespace: &str,
+) -> Result<Vec<String>, ApiError> {
+    let baseline = Standard { level: Level::Baseline, ..Standard::default() };
+    let mut found = Vec::new();
+    for (group, plural, pointer) in TEMPLATES {
+        // These are left from earlier revisions and runs, or start no pods.
+        if matches!(plural, "replicasets" | "jobs" | "podtemplates") {
+            continue;
+        }
+        for workload in lookup.scan(group, plural, Some(namespace), "").await? {
+            let workload = workload?;
+            let violations = find_violations(&baseline, workload.pointer(pointer).unwrap_or(&Value::Null));
+            if !violations.is_empty() {
+                let reasons = violation::join_reasons(&violations);
+                found.push(format!("{plural}/{}: {reasons}", meta::name(&workload)));
+            }
+        }
+    }
+    Ok(found)
+}
+
 fn describe_violating_pods(names: &[String], reasons: &str) -> String {
     let first = names.iter().min().map_or("", String::as_str);
     match names.len() {

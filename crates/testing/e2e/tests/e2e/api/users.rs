@@ -130,7 +130,14 @@ fn a_person_gets_one_namespace_and_loses_every_connection() {
 
 fn mistakes_are_refused(cluster: &Cluster) {
     cluster.kubectl(r#"run host --image=x --overrides='{"spec": {"hostPID": true, "nodeName": "none"}}'"#);
+    cluster.kubectl("create namespace nightly");
+    cluster.apply(
+        "{apiVersion: batch/v1, kind: CronJob, metadata: {name: backup, namespace: nightly}, spec: {schedule: '@daily', suspend: true,
+           jobTemplate: {spec: {template: {spec: {restartPolicy: Never, hostPID: true, containers: [{name: c, image: x}]}}}}}}",
+    );
     for (arguments, expected) in [
+        ("add eve -n nightly --role edit", "cronjobs/backup: host namespaces"),
+        ("add eve -n kube-system --role edit", "take over the cluster"),
         ("add eve -n other --role editt", "no ClusterRole"),
         ("add eve -n default --role edit", "could not be replaced"),
         ("add eve --role edit", "--namespace"),
@@ -142,6 +149,10 @@ fn mistakes_are_refused(cluster: &Cluster) {
         let error = user_command(cluster, arguments).expect_err(arguments);
         assert!(error.contains(expected), "{arguments}: {error}");
     }
+
+    assert!(user_command(cluster, "remove anm").expect("repeated").contains("was removed before"));
+    let notes = user_command(cluster, "add owner -n own --role cluster-admin >owner").expect("added");
+    assert!(notes.contains("can remove the namespace"), "{notes}");
 
     cluster.try_kubectl("get namespace other").expect_err("nothing was created");
     assert!(!user_command(cluster, "list").expect("listed").contains("eve"));
@@ -179,6 +190,8 @@ fn a_restore_lets_no_removed_person_in_again() {
     assert!(!restore("true").contains("suspended"));
     assert_refused(&cluster, "ann", "revoked");
     assert_accepted(&cluster, "bob");
+    user("add ann -n other --role view >ann-again");
+    assert!(!cluster.kubectl("-n shop get rolebindings").contains("ann"), "the restore had brought it back");
 
     // A new machine cannot know.
     assert!(restore(&format!("rm -r {}/server", data.display())).contains("suspended"));
@@ -193,4 +206,36 @@ fn a_restore_lets_no_removed_person_in_again() {
     assert_accepted(&cluster, "bob");
     assert_accepted(&cluster, "eve");
     assert_refused(&cluster, "ann", "suspended");
+}
+
+#[test]
+fn an_exemption_is_noticed_and_a_renewal_takes_no_old_groups() {
+    let cluster = Cluster::machine("users-exempt", Form::Server);
+    let admission = cluster.state().join("admission.yaml");
+    let settings = "{apiVersion: apiserver.config.k8s.io/v1, kind: AdmissionConfiguration, plugins: [{name: PodSecurity, configuration:
+        {apiVersion: pod-security.admission.config.k8s.io/v1, kind: PodSecurityConfiguration, exemptions: {namespaces: [default]}}}]}";
+    std::fs::write(&admission, settings).expect("written");
+    let flag = format!("--kube-apiserver-arg admission-control-config-file={}", admission.display());
+    let start = || {
+        cluster.start_skiff("server.log", &format!("{} --disable-agent {flag}", cluster.server_arguments()));
+        cluster.wait_for_server();
+    };
+
+    start();
+    cluster.kubectl("label namespace default pod-security.kubernetes.io/enforce=restricted");
+    let error =
+        user_command(&cluster, "add ann -n default --role edit").expect_err("the label has no effect");
+    assert!(error.contains("does not apply"), "{error}");
+
+    // No server records this certificate until it is used, as with those of 0.5.
+    cluster.kill_control_plane();
+    skiff(&cluster, &format!("kubeconfig --user ann --group ops --server https://{NODE}:6443 >old"))
+        .expect("issued");
+    start();
+    user_command(&cluster, "add ann -n shop --role view >ann").expect("added");
+    assert_accepted(&cluster, "old");
+    until(30, "both are listed", || user_command(&cluster, "list").is_ok_and(|list| list.contains("ops")));
+
+    user_command(&cluster, "renew ann >renewed").expect("renewed");
+    assert!(!kubectl_as(&cluster, "renewed", "auth whoami").expect("accepted").contains("ops"));
 }

@@ -222,7 +222,8 @@ fn a_removal_reaches_every_server(cluster: &Cluster, two: &Neighbour<'_>) {
     user(&format!("add ann -n shop --role view --server https://{}:6443 >ann", two.address()));
     let watch = users::Session::start(cluster, "ann", "get serviceaccounts --watch", "default");
 
-    user("remove ann");
+    let output = user("remove ann");
+    assert!(output.contains("Confirmed by") && output.contains(two.address()), "{output}");
     watch.wait_for_end();
     users::assert_refused(cluster, "ann", "revoked");
 }
@@ -255,7 +256,8 @@ fn agents_fail_over(cluster: &Cluster, two: &Neighbour<'_>, worker: &Neighbour<'
 fn members_are_removed(cluster: &Cluster, two: &Neighbour<'_>, three: &Neighbour<'_>) {
     let error = etcd(cluster, &two.data(), "remove three").expect_err("one of two is no quorum");
     assert!(error.contains("no quorum; first restore or remove skiff-node"), "{error}");
-    kubectl(cluster, two, "delete node skiff-node --wait=false").expect("deleted");
+    let output = kubectl(cluster, two, "delete node skiff-node --wait=false 2>&1").expect("deleted");
+    assert!(output.contains("does not shut its machine out"), "{output}");
     until(90, "the member is removed", || members(cluster, &two.data()) == ["three", "two"]);
     let error = refused(cluster, "", &format!("{} {FIRST}", cluster.server_arguments()));
     assert!(error.contains("was removed from its cluster"), "{error}");

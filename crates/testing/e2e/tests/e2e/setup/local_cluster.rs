@@ -356,10 +356,22 @@ fn nothing_is_left_of_a_cluster() {
     assert_ne!(traces(&cluster), before, "the test sees what a cluster is");
     let (namespaces, _) = processes(&cluster);
     assert!(namespaces.len() >= 7, "{namespaces:?}");
+    a_users_kubeconfig_works(&cluster);
     cluster.skiff("stop node-2").expect("stopped");
     cluster.skiff("delete").expect("deleted");
     assert_gone(&cluster, &namespaces);
     assert_eq!(traces(&cluster), before);
+}
+
+/// The address that nodes join with is not reachable from this machine.
+fn a_users_kubeconfig_works(cluster: &LocalCluster) {
+    let mut add = Command::new(binary());
+    add.args("user add ann -n shop --role view".split(' '))
+        .env("KUBECONFIG", cluster.directory().join("kubeconfig"));
+    let file = cluster.directory().join("ann");
+    std::fs::write(&file, text(add.output().expect("it starts")).expect("added")).expect("written");
+
+    cluster.must(&format!("--kubeconfig {} --request-timeout 10s get --raw /api", file.display()));
 }
 
 /// Each node mounts its own /tmp. An open handle keeps a killed node's network namespace, and so its link on the switch,

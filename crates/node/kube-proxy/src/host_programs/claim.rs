@@ -58,10 +58,14 @@ impl Program {
 
 /// The state of one port.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct Claim {
     pub port: Port,
     stage: Stage,
     programs: Vec<Program>,
+    /// The Service had the port under an earlier release, and takes it until its annotation says whether it may.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_annotation: bool,
     #[serde(skip)]
     settles_at: Option<Instant>,
 }
@@ -69,7 +73,13 @@ pub(super) struct Claim {
 impl Claim {
     /// For a port that a Service has just published. Whoever listens now came first.
     pub fn new(port: Port, listening: &BTreeSet<Socket>, now: Instant) -> Self {
-        let mut claim = Self { port, stage: Stage::Unserved, programs: Vec::new(), settles_at: None };
+        let mut claim = Self {
+            port,
+            stage: Stage::Unserved,
+            programs: Vec::new(),
+            awaits_annotation: false,
+            settles_at: None,
+        };
         for socket in listening {
             claim.hold(*socket, now);
         }

@@ -24,7 +24,7 @@ enum Overlap {
 pub(super) struct ProgramFilter<'a> {
     pub host: &'a PortFilter<'a>,
     pub sockets: &'a Sockets,
-    /// The ports in the Service's annotation.
+    /// The ports that are in the Service's annotation, or await it.
     pub taken: BTreeSet<Port>,
     pub service: &'a mut ServiceClaims,
     pub now: Instant,

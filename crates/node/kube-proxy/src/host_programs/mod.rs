@@ -7,8 +7,9 @@ mod filter;
 mod record;
 mod report;
 mod sockets;
+mod upgrade;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -17,8 +18,9 @@ use std::time::Duration;
 use api_client::Context;
 use api_client::informer::Informer;
 use k8s_openapi::api::core::v1::{Node, Service};
-use pod_rules::host_ports::{self, Port, Report};
+use pod_rules::host_ports::{self, Port, Report, TAKE};
 use pod_rules::node_services::ingress;
+use pod_rules::volumes::annotation;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -51,6 +53,7 @@ impl fmt::Debug for HostProgramSettings {
 
 /// The claims on this host's ports. Each sync calls [`Self::update`], then [`Self::filter`] for its plans, then [`Self::publish`].
 pub(crate) struct HostPrograms {
+    client: kube::Client,
     services: Claims,
     /// As of the last scan that succeeded.
     sockets: Sockets,
@@ -80,6 +83,7 @@ impl HostPrograms {
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(publishing));
 
         Self {
+            client: context.client.clone(),
             services,
             sockets: Sockets::new(),
             scanned_at: None,
@@ -146,6 +150,7 @@ impl HostPrograms {
         skiffs_own: &Listeners,
     ) -> BTreeSet<ServiceName> {
         let is_first_sync = std::mem::take(&mut self.is_first_sync);
+        let has_no_record = is_first_sync && self.services.is_empty();
         if is_first_sync {
             // It has all Services. The others were deleted while no kube-proxy ran.
             let names: BTreeSet<&ServiceName> = changed.iter().map(|changed| &changed.name).collect_btree();
@@ -160,6 +165,11 @@ impl HostPrograms {
             return BTreeSet::new();
         }
 
+        let mut unannotated = BTreeMap::new();
+        if has_no_record && !new_ports.is_empty() {
+            unannotated = upgrade::list_unannotated(&self.client, changed).await;
+        }
+
         let mut affected = self.scan(skiffs_own).await;
         let none = BTreeSet::new();
         for (name, port) in new_ports {
@@ -167,7 +177,9 @@ impl HostPrograms {
                 self.unchecked.insert(name.clone());
             } else if let Some(service) = self.services.get_mut(name) {
                 let listening = self.sockets.get(&port).unwrap_or(&none);
-                service.claims.insert(port, Claim::new(port, listening, Instant::now()));
+                let mut claim = Claim::new(port, listening, Instant::now());
+                claim.awaits_annotation = unannotated.get(name).is_some_and(|ports| ports.contains(&port));
+                service.claims.insert(port, claim);
             }
         }
 
@@ -191,6 +203,11 @@ impl HostPrograms {
         let mut claims =
             before.filter(|before| before.uid == uid).map(|before| before.claims).unwrap_or_default();
         claims.retain(|port, _| ports.wanted.contains(port));
+        if annotation(&service.metadata, TAKE).is_some() {
+            for claim in claims.values_mut() {
+                claim.awaits_annotation = false;
+            }
+        }
         let new_ports = ports.published.into_iter().filter(|port| !claims.contains_key(port)).collect();
 
         self.services.insert(changed.name.clone(), ServiceClaims { uid, claims, ..ServiceClaims::default() });
@@ -209,7 +226,8 @@ impl HostPrograms {
             return Vec::new();
         };
 
-        let taken = host_ports::taken_by(object);
+        let mut taken = host_ports::taken_by(object);
+        taken.extend(service.claims.values().filter(|claim| claim.awaits_annotation).map(|claim| claim.port));
         let mut filter = ProgramFilter {
             host,
             sockets: &self.sockets,

@@ -33,6 +33,7 @@ fn whoever_has_a_port_first_keeps_it() {
     earlier_programs_keep_their_ports(&cluster);
     the_order_outlives_the_agent(&cluster);
     the_annotation_hides_a_program(&cluster);
+    an_upgrade_need_not_wait_for_the_annotation(&cluster);
 }
 
 /// Starts a server that responds with `host`.
@@ -114,4 +115,23 @@ fn the_annotation_hides_a_program(cluster: &Cluster) {
 
     cluster.kubectl("annotate service ssh skiff.dev/take-host-ports-");
     wait_for(cluster, "host", NODE, 22);
+}
+
+/// An upgraded agent has no record, and a policy may keep the server from annotating the Service.
+fn an_upgrade_need_not_wait_for_the_annotation(cluster: &Cluster) {
+    cluster.kubectl("annotate namespace kube-system skiff.dev/host-ports-");
+    let record = cluster.data().join("agent/host-ports.json");
+    std::fs::remove_file(&record).expect("a record");
+
+    for (name, port, node_port) in [("upgraded", 8002, 30005), ("restarted", 8003, 30006)] {
+        cluster.replace_node();
+        expose(cluster, name, port, node_port);
+        wait_for(cluster, "pod", NODE, port);
+        assert_eq!(fetch(cluster, NODE, 8000), "pod", "{name}");
+        assert_eq!(fetch(cluster, NODE, 22), "host", "{name}");
+        until(30, "the record is written", || record.exists());
+    }
+
+    cluster.kubectl("annotate service shop skiff.dev/take-host-ports=");
+    wait_for(cluster, "host", NODE, 8000);
 }

@@ -7,6 +7,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::host_ports::{self, TAKE};
+use serde_json::Value;
 use small_code::CollectBTree;
 
 use super::write::{Write, permission};
@@ -22,9 +23,12 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
 
     let old_addresses: BTreeSet<&str> =
         old.array_at("/spec/externalIPs").iter().map(ValueExt::str_or_empty).collect_btree();
+    // Several teams may share an address, each with its own ports.
+    let adds_port = !ports(new).is_subset(&ports(old));
     for address in new.array_at("/spec/externalIPs").iter().map(ValueExt::str_or_empty) {
-        if !old_addresses.contains(address) && !may_use(write, "externalips", address).await? {
-            let reason = format!("spec.externalIPs would capture the cluster's traffic to {address}");
+        if (adds_port || !old_addresses.contains(address)) && !may_use(write, "externalips", address).await? {
+            let field = if old_addresses.contains(address) { "a new port" } else { "spec.externalIPs" };
+            let reason = format!("{field} would capture the cluster's traffic to {address}");
             return Err(refuse(write, &reason, "externalips"));
         }
     }
@@ -40,6 +44,12 @@ pub async fn validate(write: &Write<'_, '_>) -> Result<(), ApiError> {
         }
     }
     Ok(())
+}
+
+/// The protocol and number of each port.
+fn ports(service: &Value) -> BTreeSet<(&str, Option<i64>)> {
+    let ports = service.array_at("/spec/ports").iter();
+    ports.map(|port| (port.str_field("protocol"), port["port"].as_i64())).collect_btree()
 }
 
 /// Refuses an annotation that would have no effect, also of an administrator.

@@ -58,7 +58,14 @@ async fn a_service_keeps_what_it_has_and_stays_editable() {
 
     let mut edited = service("a", &["192.0.2.2"], "22/TCP");
     edited["spec"]["selector"] = json!({"app": "git"});
+    edited["spec"]["ports"] = json!([{"name": "ssh", "port": 22, "targetPort": 2222}]);
     cluster.must(&ann, "PUT", &path, Some(&edited)).await;
+
+    for port in [json!({"port": 443}), json!({"port": 22, "protocol": "UDP"})] {
+        edited["spec"]["ports"] = json!([port]);
+        let message = cluster.refused(&ann, 403, "PUT", &path, Some(&edited)).await;
+        assert!(message.contains("a new port would capture"), "{message}");
+    }
 
     cluster.refused(&ann, 403, "PUT", &path, Some(&service("a", &["192.0.2.1"], "22"))).await;
     for path in [path.clone(), format!("{path}/status")] {

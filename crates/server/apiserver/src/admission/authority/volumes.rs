@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
 use crate::authz::Authorizer;
+use crate::authz::bootstrap_policy::CONTROLLER_MANAGER;
 use crate::authz::rbac::{self, SubjectKind};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
@@ -25,11 +26,19 @@ pub async fn mark_undeletion(
     let [old, new] = write.versions().map(|claim| meta::annotation(claim, REQUEST));
     // Validation refuses one that does not decode.
     let Some(Ok(mut order)) = new.map(Request::decode) else { return Ok(()) };
-    if old == new || order.action != Action::Undelete || write.user_has(Authority::Administrator).await? {
+    if old == new || order.action != Action::Undelete {
         return Ok(());
     }
 
-    order.access_since = Some(find_oldest_access(&write).await?);
+    // A controller copies the request from a template, such as a StatefulSet's, whose author is unknown.
+    let user = write.request.user;
+    if user.name == CONTROLLER_MANAGER || user.in_group(CONTROLLERS_GROUP) {
+        order.access_since = Some(u64::MAX);
+    } else if write.user_has(Authority::Administrator).await? {
+        return Ok(());
+    } else {
+        order.access_since = Some(find_oldest_access(&write).await?);
+    }
     let text = serde_json::to_string(&order).map_err(ApiError::internal)?;
     if let Some(claim) = request.object.as_deref_mut() {
         meta::set_annotation(claim, REQUEST, &text);
@@ -41,11 +50,6 @@ pub async fn mark_undeletion(
 /// access.
 async fn find_oldest_access(write: &Write<'_, '_>) -> Result<u64, ApiError> {
     let user = write.request.user;
-    // A controller copies the request from a template, such as a StatefulSet's, whose author is unknown.
-    if user.in_group(CONTROLLERS_GROUP) {
-        return Ok(u64::MAX);
-    }
-
     let namespace = &write.request.info.namespace;
     let create_pods = RequestInfo { namespace: namespace.clone(), ..permission("create", "", "pods") };
     let is_user = |subject: rbac::BoundSubject| match subject.kind {

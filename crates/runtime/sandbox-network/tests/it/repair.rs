@@ -72,7 +72,9 @@ async fn no_bridge_is_created_for_a_node_without_pods() {
 #[tokio::test]
 async fn the_owner_in_a_ports_alias_is_read_and_survives_a_repair() {
     let node = Node::new(DUAL_STACK).await;
-    node.attach(&node.pod("ours")).await;
+    // Its namespace, and with that its port, lasts only as long as this value.
+    let pod = node.pod("ours");
+    node.attach(&pod).await;
     let port = shell("ip -brief link show type veth | cut -d@ -f1").await.trim().to_owned();
     let alias = "skiff-pods mtu=1400 owner=ours 0a:58:0a:2a:00:02 10.42.0.2 fd42::2";
     shell(&format!("ip link set {port} alias '{alias}' && ip link delete skiff-pods")).await;

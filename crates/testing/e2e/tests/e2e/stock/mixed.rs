@@ -239,6 +239,10 @@ pub fn with_stock_api_server(name: &str, kubelet: &str) -> Cluster {
         ),
     );
     until(60, "the stock API server is ready", || cluster.try_kubectl("get --raw /readyz").is_ok());
+    // Upstream's roles do not let a node read what NetworkPolicy needs, and no pod starts without that.
+    cluster
+        .kubectl("create clusterrole policies --verb list,watch --resource networkpolicies,pods,namespaces");
+    cluster.kubectl("create clusterrolebinding policies --clusterrole policies --user system:kube-proxy");
     components::start_scheduler(&cluster, "kube-scheduler.log", 10259);
     components::start_controllers(
         &cluster,

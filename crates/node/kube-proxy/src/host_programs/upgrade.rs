@@ -8,7 +8,6 @@ use std::time::Duration;
 use api_client::api::to_json_value;
 use api_client::{Api, selector};
 use k8s_openapi::api::core::v1::{Namespace, Service};
-use kube::api::ListParams;
 use pod_rules::host_ports::{self, PROTECTED, Port};
 use pod_rules::volumes::annotation;
 use small_code::CollectBTree;
@@ -44,7 +43,7 @@ fn taken_before(service: &Service) -> Option<BTreeSet<Port>> {
 async fn is_upgrade_pending(client: &kube::Client) -> bool {
     // A node may list Namespaces, but not get one.
     let api: Api<Namespace> = Api::all(client.clone());
-    let system = ListParams::default().fields(&selector::named("kube-system").to_string());
+    let system = selector::list_params(&selector::named("kube-system"));
     let error = match tokio::time::timeout(LIST_TIMEOUT, api.list(&system)).await {
         Ok(Ok(list)) => {
             return list.items.iter().any(|system| annotation(&system.metadata, PROTECTED.0).is_none());

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api_machinery::range::Range;
+use host::links::LinkError;
 use host::resolv_conf::ResolvConf;
 
 use crate::finding::{Finding, or_passed};
@@ -30,6 +31,12 @@ impl Route {
         let is_default = self.destination.prefix() <= 1;
         !is_own && !is_default && self.flags & REJECT == 0
     }
+
+    /// A wider route through a gateway loses only the addresses in the CIDR, which may well be unused.
+    fn loses_addresses_to(&self, cidr: &Range) -> bool {
+        let is_in_use = self.flags & GATEWAY == 0 || cidr.covers(&self.destination);
+        self.is_foreign() && self.destination.overlaps(cidr) && is_in_use
+    }
 }
 
 pub async fn check(node: &Node) -> Vec<Finding> {
@@ -39,23 +46,41 @@ pub async fn check(node: &Node) -> Vec<Finding> {
         )];
     }
 
-    let read = |path| host::files::read_lossy(path).unwrap_or_default();
+    let routes = match read_routes(node.route_protocol).await {
+        Ok(routes) => routes,
+        Err(error) => return vec![Finding::unknown(error.to_string())],
+    };
+
+    let resolver = read("/etc/resolv.conf") + "\n" + &read("/run/systemd/resolve/resolv.conf");
+    let servers = ResolvConf::parse(&resolver).name_servers.into_iter().map(|server| server.address);
+    find_overlaps(node, &routes, &servers.collect::<Vec<_>>())
+}
+
+/// A network of this machine, with its link, that certainly shares addresses with the pods.
+pub(crate) async fn find_host_network(
+    pod_cidrs: &[Range],
+    route_protocol: u8,
+) -> Result<Option<(Range, String)>, LinkError> {
+    let mut routes = read_routes(route_protocol).await?.into_iter();
+    let found = routes.find(|route| pod_cidrs.iter().any(|cidr| route.loses_addresses_to(cidr)));
+    Ok(found.map(|route| (route.destination, route.link)))
+}
+
+/// All routes but those to other nodes' pods.
+async fn read_routes(route_protocol: u8) -> Result<Vec<Route>, LinkError> {
     let v4 = read("/proc/net/route");
     let v6 = read("/proc/net/ipv6_route");
     let mut routes: Vec<Route> =
         v4.lines().filter_map(parse_ipv4_route).chain(v6.lines().filter_map(parse_ipv6_route)).collect();
 
-    match host::links::overlay_state(VXLAN_DEVICE, node.route_protocol).await {
-        Ok(own) => {
-            let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
-            routes.retain(|route| !own.contains(&route.destination.to_string()));
-        }
-        Err(error) => return vec![Finding::unknown(error.to_string())],
-    }
+    let own = host::links::overlay_state(VXLAN_DEVICE, route_protocol).await?;
+    let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
+    routes.retain(|route| !own.contains(&route.destination.to_string()));
+    Ok(routes)
+}
 
-    let resolver = read("/etc/resolv.conf") + "\n" + &read("/run/systemd/resolve/resolv.conf");
-    let servers = ResolvConf::parse(&resolver).name_servers.into_iter().map(|server| server.address);
-    find_overlaps(node, &routes, &servers.collect::<Vec<_>>())
+fn read(path: &str) -> String {
+    host::files::read_lossy(path).unwrap_or_default()
 }
 
 fn find_overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<Finding> {
@@ -64,9 +89,8 @@ fn find_overlaps(node: &Node, routes: &[Route], name_servers: &[IpAddr]) -> Vec<
         let remedy = format!("Choose another {flag} before the cluster's first start, or move that network.");
         for cidr in cidrs {
             let conflicting = routes.iter().filter(|route| is_conflict(route, cidr, node));
-            for Route { destination, link, flags } in conflicting.take(MAX_REPORTED) {
-                // A wider route through a gateway loses only the addresses in the CIDR, which may well be unused.
-                let is_certain = flags & GATEWAY == 0 || cidr.covers(destination);
+            for route @ Route { destination, link, .. } in conflicting.take(MAX_REPORTED) {
+                let is_certain = route.loses_addresses_to(cidr);
                 let message = format!("{flag} {cidr} overlaps with the route to {destination} on {link}");
                 findings.push(Finding::problem(is_certain, message, &remedy));
             }
@@ -134,6 +158,7 @@ mod tests {
         for (destination, link, flags, status) in table {
             let routes = [Route { destination: range(destination), link: link.to_owned(), flags }];
             assert_eq!(find_overlaps(&node, &routes, &[])[0].status, status, "{destination} on {link}");
+            assert_eq!(routes[0].loses_addresses_to(&node.pod_cidrs[0]), link == "wlan0", "{destination}");
         }
         assert_eq!(find_overlaps(&node, &[], &[IpAddr::from([10, 43, 0, 2])])[0].status, Status::Warning);
     }

@@ -4,10 +4,11 @@ use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 
+use api_machinery::range::Range;
 use host::wireguard::{self, WireGuardError};
 
-use crate::ports;
 use crate::setup::WIREGUARD_DEVICE;
+use crate::{ports, ranges};
 
 /// Why WireGuard would not work here.
 #[derive(Debug)]
@@ -16,6 +17,8 @@ pub enum WireGuardObstacle {
     NotInKernel,
     /// Another device or program has this UDP port.
     PortInUse(u16),
+    /// This network, on that link, has addresses of the pod CIDR. They would be confined to the tunnel.
+    HostNetwork(Range, String),
     /// The kernel did not tell.
     Unknown(io::Error),
 }
@@ -39,6 +42,14 @@ impl WireGuardObstacle {
         }
     }
 
+    /// Looks for a network that this machine would lose.
+    pub async fn find_in_routes(pod_cidrs: &[Range], route_protocol: u8) -> Option<Self> {
+        match ranges::find_host_network(pod_cidrs, route_protocol).await {
+            Ok(found) => found.map(|(network, link)| Self::HostNetwork(network, link)),
+            Err(error) => Some(Self::Unknown(io::Error::other(error))),
+        }
+    }
+
     /// What to do on this machine, as the start of a sentence.
     pub fn remedy(&self) -> &'static str {
         match self {
@@ -46,6 +57,7 @@ impl WireGuardObstacle {
                 "Install the kernel module `wireguard` or boot a kernel with CONFIG_WIREGUARD"
             }
             Self::PortInUse(_) => "Give the host's other WireGuard device or program another port",
+            Self::HostNetwork(..) => "Keep that network and --cluster-cidr apart",
         }
     }
 }
@@ -55,6 +67,12 @@ impl fmt::Display for WireGuardObstacle {
         match self {
             Self::NotInKernel => write!(out, "this kernel has no WireGuard"),
             Self::PortInUse(port) => write!(out, "WireGuard's UDP port {port} is in use"),
+            Self::HostNetwork(network, link) => {
+                write!(
+                    out,
+                    "WireGuard would cut this machine off from {network} on {link}, which overlaps the pod CIDR"
+                )
+            }
             Self::Unknown(error) => write!(out, "the kernel cannot be asked about WireGuard: {error}"),
         }
     }

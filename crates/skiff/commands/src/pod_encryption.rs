@@ -10,7 +10,7 @@ use data_dir::layout::CA;
 use k8s_openapi::api::core::v1::Node;
 use offload::PathExt;
 use pod_network::Mode;
-use pod_network::plan::VXLAN_PORT;
+use pod_network::plan::{PROTOCOL, VXLAN_PORT};
 use pod_network::wireguard::PORT;
 use preflight::{Finding, Setup, WireGuardObstacle};
 use settings::cluster::{BackendSource, ClusterSettings};
@@ -51,13 +51,26 @@ pub async fn choose(flags: &mut ServerFlags) -> Result<Choice> {
     if encrypted.pod_network().is_err() {
         return Ok(Choice::Settled);
     }
-    if let Some(obstacle) = WireGuardObstacle::find((!flags.disable_agent).then_some(PORT)).await {
+    let obstacle = if flags.disable_agent {
+        WireGuardObstacle::find(None).await
+    } else {
+        find_obstacle(&flags.node, PORT).await
+    };
+    if let Some(obstacle) = obstacle {
         return Ok(Choice::Vxlan(obstacle));
     }
 
     encrypted.data_dir = flags.node.data_dir.clone();
     flags.node = encrypted;
     Ok(Choice::WireGuard)
+}
+
+/// What keeps WireGuard from a node that knows its cluster's CIDRs.
+async fn find_obstacle(node: &NodeFlags, port: u16) -> Option<WireGuardObstacle> {
+    match WireGuardObstacle::find(Some(port)).await {
+        None => WireGuardObstacle::find_in_routes(&node.addressing.cluster_cidrs(), PROTOCOL).await,
+        obstacle => obstacle,
+    }
 }
 
 /// A cluster that was imported, restored or started by an earlier release has a record, a store, or keys for its etcd.
@@ -137,7 +150,7 @@ pub async fn check(choice: &Choice, node: &Recorded<NodeFlags>, setup: &mut Setu
 /// Refuses a node that cannot use the WireGuard of its flags.
 pub async fn require_wireguard(node: &NodeFlags) -> Result<()> {
     let Some(port) = node.backend.wireguard_port() else { return Ok(()) };
-    let Some(obstacle) = WireGuardObstacle::find(Some(port)).await else { return Ok(()) };
+    let Some(obstacle) = find_obstacle(node, port).await else { return Ok(()) };
     bail!(
         "this node cannot join: the cluster encrypts its pod traffic, but {obstacle}. {}; or turn encryption off for the \
          whole cluster by restarting every server with {USE_VXLAN}",

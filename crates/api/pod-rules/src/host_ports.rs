@@ -154,6 +154,11 @@ impl Report {
         (report.format == FORMAT).then(|| Self::new(report.kept, report.taken))
     }
 
+    /// Whether conflicts may have been left out.
+    pub fn is_full(&self) -> bool {
+        self.kept.len().max(self.taken.len()) >= MAX_REPORTED
+    }
+
     /// The value of [`REPORT`].
     pub fn encode(&self) -> String {
         serde_json::to_string(self).expect("strings and numbers have a JSON form")

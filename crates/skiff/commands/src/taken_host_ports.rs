@@ -18,49 +18,79 @@ use serde_json::json;
 use small_code::CollectBTree;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
+/// Its annotation with the UIDs of the Services that could not be annotated. No other Service gets the annotation then.
+const REFUSED: &str = "skiff.dev/take-host-ports-refused";
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The UIDs that the first attempt has listed. A Service that is created before a retry must not get the annotation.
-pub type EarlierServices = OnceLock<BTreeSet<Option<String>>>;
+pub type EarlierServices = OnceLock<BTreeSet<String>>;
 
 /// Returns when no Service is left to convert, which takes until the last node is upgraded.
 pub async fn convert(client: &kube::Client, has_kube_proxy: bool, earlier: &EarlierServices) -> Result<()> {
-    annotate_once(client, earlier).await?;
-    if list_unchecked(client).await?.is_empty() {
-        return Ok(());
-    }
+    let refusal = annotate_once(client, earlier).await?;
 
-    let reports = if has_kube_proxy { wait_for_reports(client).await? } else { Vec::new() };
-    for service in list_unchecked(client).await? {
-        set_annotations(client, &service, checked_value(&service, &reports), None).await?;
+    let mut has_unchecked = !list_unchecked(client).await?.is_empty();
+    while has_unchecked {
+        let reports = if has_kube_proxy { poll_reports(client).await? } else { Some(Vec::new()) };
+        if let Some(reports) = reports {
+            shorten_annotations(client, &reports).await?;
+            has_unchecked = false;
+        }
+        // The retry comes back here, once it has tried the refused Services again.
+        if refusal.is_some() {
+            break;
+        }
     }
-    Ok(())
+    refusal.map_or(Ok(()), Err)
 }
 
-async fn annotate_once(client: &kube::Client, earlier: &EarlierServices) -> Result<()> {
+/// Annotates the Services that need it, and records those that are left. Returns the error for the first of them.
+async fn annotate_once(client: &kube::Client, earlier: &EarlierServices) -> Result<Option<anyhow::Error>> {
     let (key, value) = PROTECTED;
     let namespaces: Api<Namespace> = Api::all(client.clone());
     let system = namespaces.get(SYSTEM_NAMESPACE).await.context("cannot read Namespace kube-system")?;
     if annotation(&system.metadata, key).is_some() {
-        return Ok(());
+        return Ok(None);
     }
 
-    let mut services = list_services(client).await?;
-    let uids =
-        earlier.get_or_init(|| services.iter().map(|service| service.metadata.uid.clone()).collect_btree());
-    services.retain(|service| uids.contains(&service.metadata.uid));
+    let services = list_services(client).await?;
+    let uids = match annotation(&system.metadata, REFUSED) {
+        Some(refused) => refused.split(',').map(str::to_owned).collect_btree(),
+        None => earlier.get_or_init(|| services.iter().map(uid).collect_btree()).clone(),
+    };
 
     // A webhook that refuses one Service must not cost the others their ports.
-    let mut outcome = Ok(());
-    for service in services {
-        if let Some(ports) = host_ports::taken_before(&to_json_value(&service)?) {
-            outcome = outcome.and(set_annotations(client, &service, Some(ports.clone()), Some(ports)).await);
+    let mut refused = Vec::new();
+    let mut refusal = None;
+    for service in services.iter().filter(|service| uids.contains(&uid(service))) {
+        let Some(ports) = host_ports::taken_before(&to_json_value(service)?) else { continue };
+        if let Err(error) = set_annotations(client, service, Some(ports.clone()), Some(ports)).await {
+            refused.push(uid(service));
+            refusal.get_or_insert(error);
         }
     }
-    outcome?;
 
-    let patch = json!({"metadata": {"annotations": {key: value}}});
-    namespaces.merge(SYSTEM_NAMESPACE, patch).await.map(drop).context("cannot annotate Namespace kube-system")
+    let annotations = if refused.is_empty() {
+        json!({key: value, REFUSED: null})
+    } else {
+        json!({REFUSED: refused.join(",")})
+    };
+    let patch = json!({"metadata": {"annotations": annotations}});
+    namespaces.merge(SYSTEM_NAMESPACE, patch).await.context("cannot annotate Namespace kube-system")?;
+    Ok(refusal)
+}
+
+fn uid(service: &Service) -> String {
+    service.metadata.uid.clone().unwrap_or_default()
+}
+
+async fn shorten_annotations(client: &kube::Client, reports: &[Report]) -> Result<()> {
+    let mut outcome = Ok(());
+    for service in list_unchecked(client).await? {
+        outcome =
+            outcome.and(set_annotations(client, &service, checked_value(&service, reports), None).await);
+    }
+    outcome
 }
 
 async fn list_services(client: &kube::Client) -> Result<Vec<Service>> {
@@ -74,24 +104,24 @@ async fn list_unchecked(client: &kube::Client) -> Result<Vec<Service>> {
     Ok(services)
 }
 
-async fn wait_for_reports(client: &kube::Client) -> Result<Vec<Report>> {
+/// `None` unless every Node has a report.
+async fn poll_reports(client: &kube::Client) -> Result<Option<Vec<Report>>> {
+    // First, since the agents of a restored cluster may still have to replace their reports.
+    tokio::time::sleep(POLL_INTERVAL).await;
+
     let api: Api<Node> = Api::all(client.clone());
-    loop {
-        // First, since the agents of a restored cluster may still have to replace their reports.
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let nodes = api.list(&ListParams::default()).await.context("cannot list Nodes")?.items;
-        if !nodes.is_empty()
-            && let Some(reports) = nodes.iter().map(Report::of).collect()
-        {
-            return Ok(reports);
-        }
+    let nodes = api.list(&ListParams::default()).await.context("cannot list Nodes")?.items;
+    if nodes.is_empty() {
+        return Ok(None);
     }
+    Ok(nodes.iter().map(Report::of).collect())
 }
 
-/// The annotation without the ports on which no node has a program. One that somebody has changed stays as it is.
+/// The annotation without the ports on which no node has a program. It stays as it is if somebody has changed it, or a
+/// report has no space for all programs.
 fn checked_value(service: &Service, reports: &[Report]) -> Option<String> {
     let value = annotation(&service.metadata, TAKE);
-    if value != annotation(&service.metadata, UNCHECKED) {
+    if value != annotation(&service.metadata, UNCHECKED) || reports.iter().any(Report::is_full) {
         return value.map(str::to_owned);
     }
 
@@ -149,5 +179,22 @@ mod tests {
                 expected
             );
         }
+    }
+
+    #[test]
+    fn a_report_that_left_conflicts_out_shortens_no_annotation() {
+        let conflict = |number: u16| Conflict {
+            service: "games".to_owned(),
+            port: host_ports::Port { number, is_udp: true },
+            address: [0, 0, 0, 0].into(),
+        };
+        let reports = [Report::new(Vec::new(), (1..=200).map(conflict).collect())];
+
+        let ports = "1/UDP,200/UDP";
+        let service = json!({"metadata": {"uid": "games", "annotations": {TAKE: ports, UNCHECKED: ports}}});
+        assert_eq!(
+            checked_value(&serde_json::from_value(service).unwrap(), &reports).as_deref(),
+            Some(ports)
+        );
     }
 }

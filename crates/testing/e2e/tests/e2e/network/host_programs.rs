@@ -15,6 +15,19 @@ spec:
       image: skiff.local/busybox:1.35
       command: [sh, -c, "mkdir /www; echo pod > /www/index.html; exec httpd -f -p 8080 -h /www"]
 "#;
+const POLICY: &str = r#"
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: {name: frozen}
+spec:
+  matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [services]}]}
+  validations: [{expression: "object.metadata.name != 'upgraded'"}]
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: {name: frozen}
+spec: {policyName: frozen, validationActions: [Deny]}
+"#;
 const ROOT: &str = "";
 const NOBODY: &str = "setpriv --reuid 65534";
 const LOCALHOST: &str = "127.0.0.1";
@@ -34,6 +47,7 @@ fn whoever_has_a_port_first_keeps_it() {
     the_order_outlives_the_agent(&cluster);
     the_annotation_hides_a_program(&cluster);
     an_upgrade_need_not_wait_for_the_annotation(&cluster);
+    a_refused_annotation_holds_up_no_other_service(&cluster);
 }
 
 /// Starts a server that responds with `host`.
@@ -134,4 +148,32 @@ fn an_upgrade_need_not_wait_for_the_annotation(cluster: &Cluster) {
 
     cluster.kubectl("annotate service shop skiff.dev/take-host-ports=");
     wait_for(cluster, "host", NODE, 8000);
+}
+
+fn a_refused_annotation_holds_up_no_other_service(cluster: &Cluster) {
+    let restart_server = || {
+        let server = cluster.process("skiff server").expect("it runs");
+        cluster.inside(&format!("kill {server}"));
+        cluster.wait_for_end(&server);
+        cluster.start_skiff("server.log", &cluster.server_arguments());
+        cluster.wait_for_server();
+    };
+    let system = "namespace kube-system";
+    cluster.apply(POLICY);
+    until(60, "the policy applies", || {
+        cluster.try_kubectl("label service upgraded a=b --dry-run=server").is_err()
+    });
+
+    restart_server();
+    cluster.wait_for(60, system, ".metadata.annotations", |all| all.contains("take-host-ports-refused"));
+    cluster
+        .wait_for(90, "service restarted", ".metadata.annotations", |all| !all.contains("take-host-ports"));
+
+    expose(cluster, "later", 8004, 30007);
+    restart_server();
+    cluster.kubectl("delete validatingadmissionpolicybinding frozen");
+    cluster.wait_for(90, system, ".metadata.annotations", |all| {
+        all.contains("protected") && !all.contains("refused")
+    });
+    assert!(cluster.get("service later")["metadata"]["annotations"]["skiff.dev/take-host-ports"].is_null());
 }

@@ -111,6 +111,8 @@ pub enum FilteredBridges {
     All,
 }
 
+const SYSTEMD_SYSCTL: &str = "/lib/systemd/systemd-sysctl";
+
 /// The sysctl that passes the packets of all bridges through the IP hooks.
 pub fn bridge_filter_sysctl(family: IpFamily) -> &'static str {
     family.select("net/bridge/bridge-nf-call-iptables", "net/bridge/bridge-nf-call-ip6tables")
@@ -126,6 +128,11 @@ pub async fn load_bridge_filter() -> Result<(), NetworkError> {
     process::run("modprobe", &["br_netfilter"]).await?;
     for tables in ["iptables", "ip6tables", "arptables"] {
         replace_sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), 0)?;
+    }
+
+    // udev runs this for a new module too, but may have been faster, and the choice of sysctl.d has to come last.
+    if Path::new(SYSTEMD_SYSCTL).is_present() {
+        process::run(SYSTEMD_SYSCTL, &["--prefix=/net/bridge"]).await?;
     }
     Ok(())
 }

@@ -14,7 +14,8 @@ const GRACE_PERIOD: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error(
     "this machine's Node was deleted, which revoked its certificates. It joins again only with a token: restart the agent \
-     with --token, from `skiff token create` on a server. Or remove it with `skiff uninstall`"
+     with --token, from `skiff token create` on a server. A removed server joins again once DATA_DIR/server/etcd is \
+     deleted. Or remove the machine with `skiff uninstall`"
 )]
 pub struct NodeDeleted;
 

@@ -21,8 +21,17 @@ const EXCEPTIONS: &str = "except";
 /// More may not fit into an alias. A host with that many is a router.
 const MAX_EXCEPTIONS: usize = 16;
 
-/// For each family in which Skiff turned forwarding on, the names of the links between which the host did not forward.
-pub type SeparateLinks = BTreeMap<IpFamily, BTreeSet<String>>;
+/// For each family in which Skiff turned forwarding on, the links between which the host did not forward.
+pub type SeparateLinks = BTreeMap<IpFamily, Separation>;
+
+/// The names of those links.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Separation {
+    /// What arrived on these was not forwarded. A link's own sysctl decides that, and nothing about what leaves by it.
+    pub sources: BTreeSet<String>,
+    /// These, and the links that forwarded all the same.
+    pub destinations: BTreeSet<String>,
+}
 
 /// The sysctl, by its path below `/proc/sys`.
 pub fn sysctl_name(family: IpFamily) -> &'static str {
@@ -73,8 +82,9 @@ impl ForwardingRecord {
         for (&family, &newest) in &self.newest {
             let names = separate.entry(family).or_default();
             for link in routed_links(&links).filter(|link| !may_need_forwarding(link, newest)) {
+                names.destinations.insert(link.name.clone());
                 if !self.is_exception(family, link) {
-                    names.insert(link.name.clone());
+                    names.sources.insert(link.name.clone());
                 }
             }
         }

@@ -202,8 +202,10 @@ impl Table<'_> {
     /// Keeps the host from routing between the links that it had when Skiff turned forwarding on. Bridged packets have no
     /// incoming link at this hook.
     fn separation_rules(&self) -> Vec<String> {
-        let links = self.observed.separate.get(&self.family).into_iter().flatten();
-        let (Some(links), Some(pods)) = (link_set(links.map(String::as_str)), self.pods()) else {
+        let Some(links) = self.observed.separate.get(&self.family) else { return Vec::new() };
+        let [sources, destinations] =
+            [&links.sources, &links.destinations].map(|names| link_set(names.iter().map(String::as_str)));
+        let (Some(sources), Some(destinations), Some(pods)) = (sources, destinations, self.pods()) else {
             return Vec::new();
         };
 
@@ -211,8 +213,8 @@ impl Table<'_> {
         // Skiff's own pods are not on those links, and kube-proxy would masquerade whoever poses as one.
         let from_pods = if self.settings.mode.is_some() { "drop" } else { "accept" };
         vec![
-            format!("iifname != {links} accept"),
-            format!("oifname != {links} accept"),
+            format!("iifname != {sources} accept"),
+            format!("oifname != {destinations} accept"),
             "ct state established,related accept".to_owned(),
             format!("{ip} daddr {pods} accept"),
             "ct status dnat accept".to_owned(),

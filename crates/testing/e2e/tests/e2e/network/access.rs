@@ -114,6 +114,8 @@ fn a_stranger_reaches_only_what_is_published_and_the_host_is_no_router() {
     connect_guest(&cluster, "stranger", 9);
     connect_guest(&cluster, "vm", 8);
     serve_on(&cluster, "vm");
+    serve_on(&cluster, "far");
+    cluster.inside("sysctl -w net.ipv4.conf.far.forwarding=1");
 
     cluster.prepare();
     let arguments = cluster.server_arguments().replace(NODE, &format!("{NODE},{NODE_V6}"));
@@ -139,6 +141,11 @@ fn a_stranger_reaches_only_what_is_published_and_the_host_is_no_router() {
     only_the_published_is_reached("the start");
     vxlan_is_for_nodes(&cluster, &private[0].ip().to_string());
     later_networks_are_forwarded(&cluster);
+
+    // A link's own switch lets its network reach others, and not the reverse.
+    wait_until_reached(&cluster, "ip netns exec far", &["172.30.0.8"], 80);
+    wait_until_reached(&cluster, "", &["198.51.100.2"], 80);
+    assert!(!reaches(&cluster, NEAR, "198.51.100.2", 80));
 
     cluster.inside("nft flush ruleset");
     only_the_published_is_reached("a flush");

@@ -131,8 +131,11 @@ pub async fn load_bridge_filter() -> Result<(), NetworkError> {
     }
 
     // udev runs this for a new module too, but may have been faster, and the choice of sysctl.d has to come last.
-    if Path::new(SYSTEMD_SYSCTL).is_present() {
-        process::run(SYSTEMD_SYSCTL, &["--prefix=/net/bridge"]).await?;
+    if Path::new(SYSTEMD_SYSCTL).is_present()
+        && let Err(error) = process::run(SYSTEMD_SYSCTL, &["--prefix=/net/bridge"]).await
+    {
+        // It fails for an invalid line about anything, and applies the others.
+        tracing::warn!(%error, "failed to apply all of sysctl.d to the settings of bridges");
     }
     Ok(())
 }

@@ -21,6 +21,8 @@ pub const TAKE: &str = "skiff.dev/take-host-ports";
 pub const UNCHECKED: &str = "skiff.dev/take-host-ports-unchecked";
 /// The annotation of the Namespace `kube-system` that says that no Service predates [`TAKE`].
 pub const PROTECTED: (&str, &str) = ("skiff.dev/host-ports", "protected");
+/// Its annotation until then, with the UIDs of the Services that could not be given [`TAKE`]. No other Service gets it any more.
+pub const REFUSED: &str = "skiff.dev/take-host-ports-refused";
 /// The Node annotation with a [`Report`].
 pub const REPORT: &str = "skiff.dev/host-port-conflicts";
 

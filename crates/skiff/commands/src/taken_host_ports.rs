@@ -12,14 +12,12 @@ use api_client::Api;
 use api_client::api::to_json_value;
 use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use kube::api::ListParams;
-use pod_rules::host_ports::{self, PROTECTED, Report, TAKE, UNCHECKED};
+use pod_rules::host_ports::{self, PROTECTED, REFUSED, Report, TAKE, UNCHECKED};
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use small_code::CollectBTree;
 
 const SYSTEM_NAMESPACE: &str = "kube-system";
-/// Its annotation with the UIDs of the Services that could not be annotated. No other Service gets the annotation then.
-const REFUSED: &str = "skiff.dev/take-host-ports-refused";
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The UIDs that the first attempt has listed. A Service that is created before a retry must not get the annotation.

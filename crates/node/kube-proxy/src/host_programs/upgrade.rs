@@ -8,7 +8,7 @@ use std::time::Duration;
 use api_client::api::to_json_value;
 use api_client::{Api, selector};
 use k8s_openapi::api::core::v1::{Namespace, Service};
-use pod_rules::host_ports::{self, PROTECTED, Port};
+use pod_rules::host_ports::{self, PROTECTED, Port, REFUSED};
 use pod_rules::volumes::annotation;
 use small_code::CollectBTree;
 
@@ -24,11 +24,15 @@ pub(super) async fn list_unannotated(
     services: &[ChangedService],
 ) -> BTreeMap<ServiceName, BTreeSet<Port>> {
     let mut found = BTreeMap::new();
-    if is_upgrade_pending(client).await {
-        for changed in services {
-            if let Some(ports) = changed.service.as_deref().and_then(taken_before) {
-                found.insert(changed.name.clone(), ports);
-            }
+    let Some(system) = read_if_upgrade_is_pending(client).await else { return found };
+    let refused = annotation(&system.metadata, REFUSED);
+    let is_left = |service: &&Service| {
+        refused.is_none_or(|uids| uids.split(',').any(|uid| service.metadata.uid.as_deref() == Some(uid)))
+    };
+
+    for changed in services {
+        if let Some(ports) = changed.service.as_deref().filter(is_left).and_then(taken_before) {
+            found.insert(changed.name.clone(), ports);
         }
     }
     found
@@ -39,14 +43,14 @@ fn taken_before(service: &Service) -> Option<BTreeSet<Port>> {
     Some(host_ports::parse(&value).flatten().collect_btree())
 }
 
-/// In doubt it is not, so that no program loses its port.
-async fn is_upgrade_pending(client: &kube::Client) -> bool {
+/// The Namespace `kube-system`. In doubt no upgrade is pending, so that no program loses its port.
+async fn read_if_upgrade_is_pending(client: &kube::Client) -> Option<Namespace> {
     // A node may list Namespaces, but not get one.
     let api: Api<Namespace> = Api::all(client.clone());
     let system = selector::list_params(&selector::named("kube-system"));
     let error = match tokio::time::timeout(LIST_TIMEOUT, api.list(&system)).await {
         Ok(Ok(list)) => {
-            return list.items.iter().any(|system| annotation(&system.metadata, PROTECTED.0).is_none());
+            return list.items.into_iter().find(|system| annotation(&system.metadata, PROTECTED.0).is_none());
         }
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
@@ -56,5 +60,5 @@ async fn is_upgrade_pending(client: &kube::Client) -> bool {
         error,
         "failed to read Namespace kube-system; only annotated Services take ports from programs"
     );
-    false
+    None
 }

@@ -169,7 +169,15 @@ fn a_refused_annotation_holds_up_no_other_service(cluster: &Cluster) {
     cluster
         .wait_for(90, "service restarted", ".metadata.annotations", |all| !all.contains("take-host-ports"));
 
+    // Nor does a node that joins now let it hide a program.
+    listen(cluster, ROOT, "0.0.0.0", 8004);
     expose(cluster, "later", 8004, 30007);
+    std::fs::remove_file(cluster.data().join("agent/host-ports.json")).expect("a record");
+    cluster.replace_node();
+    expose(cluster, "synced", 8005, 30008);
+    wait_for(cluster, "pod", NODE, 8005);
+    assert_eq!(fetch(cluster, NODE, 8004), "host");
+
     restart_server();
     cluster.kubectl("delete validatingadmissionpolicybinding frozen");
     cluster.wait_for(90, system, ".metadata.annotations", |all| {

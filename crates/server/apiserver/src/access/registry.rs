@@ -34,8 +34,11 @@ pub(crate) struct IssuedCertificate(Box<ClientCertificate>);
 
 impl Access {
     fn revokes_on_removal(&self, resource: &Resource, name: &str) -> bool {
-        let is_node = resource.group.is_empty() && resource.plural == "nodes";
-        is_node && self.is_managed() && self.own_node().is_none_or(|node| node.name != name)
+        self.manages_node(resource) && self.own_node().is_none_or(|node| node.name != name)
+    }
+
+    fn manages_node(&self, resource: &Resource) -> bool {
+        resource.group.is_empty() && resource.plural == "nodes" && self.is_managed()
     }
 
     /// Makes the transaction that removes a Node end its certificates too. That of any other object stays as it is.
@@ -59,10 +62,12 @@ impl Access {
         name: &str,
         deleted: &CachedObject,
     ) -> Result<Option<String>, ApiError> {
-        if !self.revokes_on_removal(resource, name) {
+        if !self.manages_node(resource) {
             return Ok(None);
         }
-        if deleted.shared_value().is_some_and(|node| meta::label(&node, CONTROL_PLANE_LABEL).is_some()) {
+        let is_server =
+            deleted.shared_value().is_some_and(|node| meta::label(&node, CONTROL_PLANE_LABEL).is_some());
+        if is_server || !self.revokes_on_removal(resource, name) {
             return Ok(Some(format!(
                 "deleting node {name:?} does not shut its machine out, because a server has the cluster's keys"
             )));

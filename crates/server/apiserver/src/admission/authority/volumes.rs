@@ -14,6 +14,12 @@ use crate::authz::rbac::{self, SubjectKind};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 const CONTROLLERS_GROUP: &str = "system:serviceaccounts:kube-system";
+/// They create PVCs from templates, and may have any rights.
+const TEMPLATE_CONTROLLERS: [&str; 3] = [
+    CONTROLLER_MANAGER,
+    "system:serviceaccount:kube-system:ephemeral-volume-controller",
+    "system:serviceaccount:kube-system:statefulset-controller",
+];
 
 /// Writes into a request to undelete a volume since when its user has had access. Like the history, the controller then gives
 /// nobody what was deleted before that.
@@ -32,10 +38,12 @@ pub async fn mark_undeletion(
 
     // A controller copies the request from a template, such as a StatefulSet's, whose author is unknown.
     let user = write.request.user;
-    if user.name == CONTROLLER_MANAGER || user.in_group(CONTROLLERS_GROUP) {
-        order.access_since = Some(u64::MAX);
-    } else if write.user_has(Authority::Administrator).await? {
+    let copies_templates = TEMPLATE_CONTROLLERS.contains(&user.name.as_str());
+    if !copies_templates && write.user_has(Authority::Administrator).await? {
         return Ok(());
+    }
+    if copies_templates || user.in_group(CONTROLLERS_GROUP) {
+        order.access_since = Some(u64::MAX);
     } else {
         order.access_since = Some(find_oldest_access(&write).await?);
     }

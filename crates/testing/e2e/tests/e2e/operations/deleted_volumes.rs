@@ -437,4 +437,18 @@ fn a_newcomer_is_refused(shop: &Shop, volume: &str) {
             .is_ok_and(|pvc| pvc.contains("was deleted before"))
     });
     cluster.kubectl("-n shop delete statefulset/set pvc/v-set-0 --timeout=60s");
+
+    // An administrator's service account may be beside the controllers'.
+    cluster.kubectl("create clusterrolebinding deployer --clusterrole cluster-admin --serviceaccount kube-system:deployer");
+    let request = r#"{"id": "r", "action": "Undelete", "to": "skiff-node"}"#;
+    let claim = format!(
+        "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: v, annotations: {{volume.skiff.dev/request: '{request}'}}}},
+           spec: {{accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Mi}}}}}}}}"
+    );
+    let create = "--as system:serviceaccount:kube-system:deployer -n shop create --dry-run=server -o yaml";
+    until(30, "its request is not limited", || {
+        cluster
+            .try_kubectl(&format!("{create} -f - <<'END'\n---\n{claim}\nEND"))
+            .is_ok_and(|pvc| !pvc.contains("accessSince"))
+    });
 }

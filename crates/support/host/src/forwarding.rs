@@ -209,7 +209,8 @@ mod tests {
         // The second start finds forwarding on.
         for _ in 0..2 {
             let separate = ForwardingRecord::default().update(&[IpFamily::V4]).expect("recorded");
-            let names = &separate[&IpFamily::V4];
+            let Separation { sources: names, destinations } = &separate[&IpFamily::V4];
+            assert!(destinations.contains("routed") && !destinations.contains(docker), "{destinations:?}");
             assert!(names.contains("eth0") && names.contains("br-lan"), "{names:?}");
             assert!(!names.contains("routed") && !names.contains(docker), "{names:?}");
             set(host, 1);

@@ -131,7 +131,7 @@ pub(crate) struct S3Flags {
     /// Connect to S3 without TLS
     #[arg(long)]
     pub(crate) etcd_s3_insecure: bool,
-    /// S3 region
+    /// S3 region; if the bucket is in another, that is used
     #[arg(long, default_value = "us-east-1", value_name = "REGION")]
     pub(crate) etcd_s3_region: String,
     /// Whether the bucket is part of the host name or of the path; auto chooses dns only for AWS

@@ -1,6 +1,6 @@
 //! A client for the S3 bucket of snapshots, or of volumes' backups. Files move in parts, so memory holds one part.
 //!
-//! It follows no redirect. Without keys in the flags, it uses AWS's standard credential chain.
+//! It follows no redirect, but goes to the region that a refusal names. Without keys in the flags, it uses AWS's standard credential chain.
 
 use std::io::{self, BufReader, Read, Write as _};
 use std::path::Path;
@@ -19,6 +19,7 @@ use cloud::environment::Environment;
 use http::{Method, Request, Response, StatusCode, Uri, header};
 use http_client::retry::{Failure, Retries};
 use http_client::{Client, ClientOptions, Proxies};
+use offload::Mutex;
 use offload::fs::File;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use small_code::StableSort;
@@ -58,17 +59,38 @@ enum CredentialSource {
     Chain(Box<CredentialChain>),
 }
 
+/// Where requests go, and what they are signed for.
+#[derive(Clone)]
+struct Site {
+    host: String,
+    region: String,
+}
+
+impl Site {
+    fn new(endpoint: &str, bucket_in_host: Option<&str>, region: String) -> Site {
+        let host = if endpoint == AWS_ENDPOINT {
+            format!("s3.{region}.{}", dns_suffix(&region))
+        } else {
+            endpoint.to_owned()
+        };
+        Site { host: bucket_in_host.map_or(host.clone(), |bucket| format!("{bucket}.{host}")), region }
+    }
+}
+
 /// A folder of a bucket.
 pub struct Bucket {
     client: Client,
     scheme: &'static str,
-    host: String,
+    site: Mutex<Site>,
+    /// As the flags have it.
+    endpoint: String,
+    /// Whether the bucket's name is a part of the host name.
+    is_in_host: bool,
     /// The path of the bucket, without a trailing slash.
     root: String,
     /// Empty, or with a trailing slash.
     key_prefix: String,
     bucket: String,
-    region: String,
     credentials: CredentialSource,
     timeout: Duration,
 }
@@ -112,13 +134,10 @@ impl Bucket {
         let key_prefix = parse_key_prefix(flags.etcd_s3_folder.as_deref().unwrap_or_default())?;
         ensure!(!flags.etcd_s3_timeout.is_zero(), "--etcd-s3-timeout: must be positive");
 
-        let (scheme, mut host) = parse_endpoint(flags)?;
-        let domain = dns_suffix(&region);
-        if host == AWS_ENDPOINT {
-            host = format!("s3.{region}.{domain}");
-        }
+        let (scheme, endpoint) = parse_endpoint(flags)?;
+        let is_aws = endpoint == AWS_ENDPOINT || endpoint.ends_with(&format!(".{}", dns_suffix(&region)));
         let is_in_host = match flags.etcd_s3_bucket_lookup_type {
-            BucketLookup::Auto => host.ends_with(&format!(".{domain}")) && !bucket.contains('.'),
+            BucketLookup::Auto => is_aws && !bucket.contains('.'),
             lookup => lookup == BucketLookup::Dns,
         };
 
@@ -130,14 +149,27 @@ impl Bucket {
                 ..ClientOptions::default()
             }),
             scheme,
-            host: if is_in_host { format!("{bucket}.{host}") } else { host },
+            site: Mutex::new(Site::new(&endpoint, is_in_host.then_some(&bucket), region.clone())),
+            endpoint,
+            is_in_host,
             root: if is_in_host { String::new() } else { format!("/{bucket}") },
             key_prefix,
             credentials: credential_source(flags, &region)?,
             timeout: flags.etcd_s3_timeout,
             bucket,
-            region,
         }))
+    }
+
+    fn host(&self) -> String {
+        self.site.lock().host.clone()
+    }
+
+    /// Goes to the region that a refusal names. Returns whether that is another one.
+    fn follow_region(&self, refusal: &Response<Bytes>, signed_for: &str) -> bool {
+        let Some(region) = named_region(refusal).filter(|region| region != signed_for) else { return false };
+        tracing::debug!(bucket = self.bucket, region, "the bucket is in another region");
+        *self.site.lock() = Site::new(&self.endpoint, self.is_in_host.then_some(&self.bucket), region);
+        true
     }
 
     /// The `s3://` URL of an object.
@@ -147,7 +179,7 @@ impl Bucket {
 
     /// The folder and its server.
     pub(crate) fn address(&self) -> String {
-        format!("{} at {}", self.location(""), self.host)
+        format!("{} at {}", self.location(""), self.host())
     }
 
     /// The objects in the folder, the newest first.
@@ -176,7 +208,7 @@ impl Bucket {
             let text = body_text(&self.send(Method::GET, "", &query, "", Bytes::new())?);
             let document = xml::parse(&text)?;
             let page = document.root_element();
-            ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host);
+            ensure!(page.has_tag_name("ListBucketResult"), "{} is not an S3 server", self.host());
 
             for entry in page.children().filter(|child| child.has_tag_name("Contents")) {
                 let name = xml::text(entry, &["Key"]).strip_prefix(prefix).unwrap_or_default();
@@ -198,16 +230,22 @@ impl Bucket {
 
     /// An object's size, or `None` if it does not exist.
     pub fn size(&self, name: &str) -> Result<Option<u64>> {
-        match self.send(Method::HEAD, name, &[], "", Bytes::new()) {
+        let mut response = self.send(Method::HEAD, name, &[], "", Bytes::new());
+
+        // The refusal of a HEAD has no body, and so neither a reason nor, on some servers, the bucket's region.
+        if response.as_ref().is_err_and(|error| !is_absent(error) && !is_outage(error)) {
+            response = match self.send(Method::GET, name, &[], "bytes=0-0", Bytes::new()) {
+                Err(error) if status_of(&error) != Some(StatusCode::RANGE_NOT_SATISFIABLE) => Err(error),
+                _ => self.send(Method::HEAD, name, &[], "", Bytes::new()),
+            };
+        }
+
+        match response {
             Ok(response) => {
                 let size = header_text(&response, header::CONTENT_LENGTH).parse();
                 Ok(Some(size.with_context(|| format!("{} has no size", self.location(name)))?))
             }
-            Err(error)
-                if matches!(error.downcast_ref(), Some(Refusal { status: StatusCode::NOT_FOUND, .. })) =>
-            {
-                Ok(None)
-            }
+            Err(error) if is_absent(&error) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -237,7 +275,7 @@ impl Bucket {
 
         let text = body_text(&self.send(Method::POST, name, &[("uploads", "")], "", Bytes::new())?);
         let upload_id = xml::text(xml::parse(&text)?.root_element(), &["UploadId"]).to_owned();
-        ensure!(!upload_id.is_empty(), "{} returned no upload ID", self.host);
+        ensure!(!upload_id.is_empty(), "{} returned no upload ID", self.host());
 
         let uploaded = self.upload_parts(name, &upload_id, &mut file);
         if uploaded.is_err()
@@ -278,7 +316,7 @@ impl Bucket {
             Err(error) => error,
         };
 
-        match error.downcast_ref::<Refusal>().map(|refusal| refusal.status) {
+        match status_of(&error) {
             Some(StatusCode::FORBIDDEN | StatusCode::NOT_FOUND | StatusCode::RANGE_NOT_SATISFIABLE) => {
                 tracing::warn!(error = format!("{error:#}"), "cannot tell whose snapshot an object is");
                 Ok(None)
@@ -325,10 +363,16 @@ impl Bucket {
 
         // A repeated POST can at worst leave an upload without parts behind.
         let mut retries = Retries::new(true);
+        let mut has_moved = false;
         loop {
-            let request = self.signed_request(&method, &target, range, &body)?;
+            let site = self.site.lock().clone();
+            let request = self.signed_request(&site, &method, &target, range, &body)?;
             let (error, failure) = match block_on(self.client.send(request, PART_BYTES, self.timeout)) {
                 Ok(response) if response.status().is_success() => return Ok(response),
+                Ok(response) if !has_moved && self.follow_region(&response, &site.region) => {
+                    has_moved = true;
+                    continue;
+                }
                 Ok(response) => {
                     let status = response.status();
                     let error = anyhow::Error::new(Refusal { status, message: error_message(&response) });
@@ -338,7 +382,11 @@ impl Bucket {
             };
 
             let Some(delay) = failure.and_then(|failure| retries.next_delay(failure)) else {
-                return Err(error.context(format!("{method} {} at {}", self.location(name), self.host)));
+                // A full bucket stays so, however long one waits.
+                let is_outage =
+                    failure.is_some() && status_of(&error) != Some(StatusCode::INSUFFICIENT_STORAGE);
+                let request = format!("{method} {} at {}", self.location(name), site.host);
+                return Err(error.context(FailedRequest { request, is_outage }));
             };
             block_on(async { tokio::time::sleep(delay).await });
         }
@@ -346,6 +394,7 @@ impl Bucket {
 
     fn signed_request(
         &self,
+        site: &Site,
         method: &Method,
         target: &str,
         range: &str,
@@ -358,8 +407,8 @@ impl Bucket {
             }
         };
 
-        let uri = format!("{}://{}{target}", self.scheme, self.host);
-        let mut request = Request::builder().method(method).uri(uri).header(header::HOST, &self.host);
+        let uri = format!("{}://{}{target}", self.scheme, site.host);
+        let mut request = Request::builder().method(method).uri(uri).header(header::HOST, &site.host);
         if !range.is_empty() {
             request = request.header(header::RANGE, range);
         }
@@ -370,7 +419,7 @@ impl Bucket {
         }
         let mut request = request.body(body.clone()).context("invalid S3 settings")?;
 
-        let scope = Scope { region: &self.region, service: "s3" };
+        let scope = Scope { region: &site.region, service: "s3" };
         sign(&mut request, &credentials, &scope, Clock::system().now()).context("invalid S3 settings")?;
 
         // The length is added after signing, since a proxy may drop a length of zero.
@@ -443,6 +492,37 @@ fn total_size(response: &Response<Bytes>) -> Option<u64> {
 struct Refusal {
     status: StatusCode,
     message: Option<String>,
+}
+
+/// The context of a request's error.
+#[derive(Debug, thiserror::Error)]
+#[error("{request}")]
+struct FailedRequest {
+    request: String,
+    is_outage: bool,
+}
+
+/// Whether S3 was unreachable, overloaded or broken, so that the same request may succeed later.
+pub fn is_outage(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<FailedRequest>().is_some_and(|failed| failed.is_outage)
+}
+
+fn status_of(error: &anyhow::Error) -> Option<StatusCode> {
+    error.downcast_ref::<Refusal>().map(|refusal| refusal.status)
+}
+
+fn is_absent(error: &anyhow::Error) -> bool {
+    status_of(error) == Some(StatusCode::NOT_FOUND)
+}
+
+/// The bucket's region, as a refusal has it. It may become a label of a host name.
+fn named_region(refusal: &Response<Bytes>) -> Option<String> {
+    let mut region = header_text(refusal, header::HeaderName::from_static("x-amz-bucket-region")).to_owned();
+    if region.is_empty() {
+        xml::text(xml::parse(body_text(refusal).trim_start()).ok()?.root_element(), &["Region"])
+            .clone_into(&mut region);
+    }
+    api_machinery::names::is_dns1123_label(&region).is_empty().then_some(region)
 }
 
 /// The code and message of an error document.
@@ -534,7 +614,9 @@ mod tests {
                          --etcd-s3-access-key test --etcd-s3-secret-key test";
         let flags = Command::parse_from(arguments.split_whitespace()).s3;
         let bucket = Bucket::new(&flags).expect("valid flags").expect("a bucket");
-        let request = bucket.signed_request(&Method::PUT, "/locked/a", "", &"abc".into()).expect("a request");
+        let site = bucket.site.lock().clone();
+        let request =
+            bucket.signed_request(&site, &Method::PUT, "/locked/a", "", &"abc".into()).expect("a request");
         assert_eq!(request.headers()["content-md5"], "kAFQmDzST7DWlj99KOF/cg==");
         let authorization = request.headers()["authorization"].to_str().expect("text");
         assert!(authorization.contains("SignedHeaders=content-md5;host;"), "{authorization}");
@@ -545,8 +627,26 @@ mod tests {
         let arguments = "skiff --etcd-s3 --etcd-s3-region cn-north-1 --etcd-s3-bucket backups \
                          --etcd-s3-access-key test --etcd-s3-secret-key test";
         let bucket = Bucket::new(&Command::parse_from(arguments.split_whitespace()).s3).expect("valid flags");
-        let request =
-            bucket.expect("a bucket").signed_request(&Method::GET, "/", "", &"".into()).expect("a request");
-        assert_eq!(request.uri().host(), Some("backups.s3.cn-north-1.amazonaws.com.cn"));
+        assert_eq!(bucket.expect("a bucket").host(), "backups.s3.cn-north-1.amazonaws.com.cn");
+    }
+
+    #[test]
+    fn a_refusal_leads_to_the_region_that_it_names_and_nowhere_else() {
+        let arguments =
+            "skiff --etcd-s3 --etcd-s3-bucket backups --etcd-s3-access-key test --etcd-s3-secret-key test";
+        let flags = Command::parse_from(arguments.split_whitespace()).s3;
+        let in_body = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
+
+        for (header, body, expected) in [
+            ("eu-central-1", "", "backups.s3.eu-central-1.amazonaws.com"),
+            ("", in_body, "backups.s3.eu-west-1.amazonaws.com"),
+            ("example.org/", "", "backups.s3.us-east-1.amazonaws.com"),
+            ("", "<Error><Code>AccessDenied</Code></Error>", "backups.s3.us-east-1.amazonaws.com"),
+        ] {
+            let bucket = Bucket::new(&flags).expect("valid flags").expect("a bucket");
+            let refusal = Response::builder().header("x-amz-bucket-region", header).body(Bytes::from(body));
+            bucket.follow_region(&refusal.expect("a response"), "us-east-1");
+            assert_eq!(bucket.host(), expected);
+        }
     }
 }

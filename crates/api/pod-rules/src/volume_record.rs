@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, VolumeNodeAffinity};
 use serde::{Deserialize, Serialize};
 
-use crate::volume_status::{Action, Backup, Failure, Outcome};
+use crate::volume_status::{Action, Backup, BackupHealth, Failure, Outcome, Request};
 use crate::volumes::{self, annotation};
 
 /// The PV annotation with a [`Record`].
@@ -31,7 +31,7 @@ pub struct Record {
     /// The newest backups in the repository, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<Backup>,
-    /// Whether the repository has been searched for the backups of an earlier PVC of this name.
+    /// Whether those have ever been read from the repository.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_searched: bool,
     /// When the latest backup of this PV succeeded, by the server's clock.
@@ -40,6 +40,9 @@ pub struct Record {
     /// Why the latest backup failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_failure: Option<Failure>,
+    /// What else is known about the backups.
+    #[serde(default, skip_serializing_if = "BackupHealth::is_empty")]
+    pub health: BackupHealth,
     /// How the latest request ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<Outcome>,
@@ -56,6 +59,7 @@ impl Default for Record {
             has_searched: false,
             backed_up: None,
             backup_failure: None,
+            health: BackupHealth::default(),
             outcome: None,
         }
     }
@@ -117,9 +121,9 @@ pub struct Operation {
     pub request: String,
     /// What is being done.
     pub action: Action,
-    /// The time of the newest backup when this backup began, or the Unix epoch. Stored data: 0.5 records none.
+    /// How it goes on after a restart of the server. Without this it is undone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub previous_backup: Option<Timestamp>,
+    pub resumption: Option<Resumption>,
     /// Where the volume of a restore or a move will be.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub target: Option<Place>,
@@ -129,6 +133,37 @@ pub struct Operation {
     /// Whether the new copy is complete, so that its node may give it the volume's name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_switching: bool,
+}
+
+/// What a backup or a restore needs to go on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Resumption {
+    /// The ID of the cluster that began it. One that is restored from a snapshot has another, and must not go on with it.
+    pub cluster: String,
+    /// How often it has been resumed.
+    #[serde(default)]
+    pub count: u32,
+    /// For a restore, its request, with the full ID of the backup.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Request>,
+}
+
+/// Where a volume is in its life. Only the volume controller's transitions change it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// It has no operation.
+    Idle,
+    /// A node reads it into the repository.
+    BackingUp,
+    /// A node gives it the files of a deleted volume.
+    Undeleting,
+    /// A restore or a move fills a new directory, while the pods run.
+    Copying,
+    /// No pod can start with it, and those that had it are stopped.
+    Held,
+    /// The new directory is complete, and its node may give it the volume's name.
+    Switching,
 }
 
 /// A directory on a node.
@@ -191,6 +226,18 @@ impl Record {
     /// The annotation's value.
     pub fn encode(&self) -> String {
         serde_json::to_string(self).expect("it has only strings as keys")
+    }
+
+    /// The volume's phase.
+    pub fn phase(&self) -> Phase {
+        let Some(operation) = &self.operation else { return Phase::Idle };
+        match operation.action {
+            Action::Backup => Phase::BackingUp,
+            Action::Undelete => Phase::Undeleting,
+            _ if operation.is_switching => Phase::Switching,
+            _ if operation.suspended_affinity.is_some() => Phase::Held,
+            _ => Phase::Copying,
+        }
     }
 
     /// The nodes that have one of the volume's other directories, and may therefore read its PV.

@@ -34,7 +34,7 @@ pub struct Request {
     /// When the user asked, by the user's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<Timestamp>,
-    /// For a restore or a move, the node that gets the volume. For an undeletion, the node that keeps it.
+    /// For a restore or a move, the node that gets the volume, unless the server chooses. For an undeletion, the node that keeps it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<String>,
     /// For a restore, the backup's ID or its start; by default the latest.
@@ -52,6 +52,9 @@ pub struct Request {
     /// For an undeletion, the revision since which its user has had access. Admission sets it for all but administrators.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub access_since: Option<u64>,
+    /// For a restore, leave the volume alone if its node has its data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub if_missing: bool,
     /// Go on although a pod would be lost, or could not start afterwards.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub force: bool,
@@ -84,6 +87,7 @@ impl Request {
             deleted: None,
             namespace_uid: None,
             access_since: None,
+            if_missing: false,
             force: false,
         }
     }
@@ -100,14 +104,16 @@ impl Request {
             return Err(RequestError::Field("id"));
         }
         let is_undelete = request.action == Action::Undelete;
-        let needs_node = is_undelete || request.action == Action::Move;
-        if needs_node && request.to.is_none() {
+        if is_undelete && request.to.is_none() {
             return Err(RequestError::Field("to"));
         }
 
         let is_restore = request.action == Action::Restore;
+        if request.if_missing && !is_restore {
+            return Err(RequestError::Field("ifMissing"));
+        }
         for (field, value, is_allowed) in [
-            ("to", &request.to, is_restore || needs_node),
+            ("to", &request.to, is_restore || is_undelete || request.action == Action::Move),
             ("backup", &request.backup, is_restore),
             ("from", &request.from, is_restore),
             ("deleted", &request.deleted, is_undelete),
@@ -130,6 +136,8 @@ pub enum Action {
     Restore,
     /// Take it to another node.
     Move,
+    /// Read all of its backups, and repair and prune them.
+    Check,
     /// Remove the copies that restores have kept.
     Discard,
     /// Bring back its files after it was deleted.
@@ -145,6 +153,7 @@ impl Action {
             Self::Backup => "backup",
             Self::Restore => "restore",
             Self::Move => "move",
+            Self::Check => "check",
             Self::Discard => "discard",
             Self::Undelete => "undelete",
             Self::Cancel => "cancel",
@@ -171,9 +180,15 @@ pub struct Status {
     /// The backups that the repository had when it was last read, oldest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub backups: Vec<Backup>,
-    /// Why the latest backup, or the pruning after it, failed.
+    /// Whether the repository has yet to be read, so that it may have backups although none is listed.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_unlisted: bool,
+    /// Why the latest backup failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_failure: Option<Failure>,
+    /// What else is known about the backups.
+    #[serde(skip_serializing_if = "BackupHealth::is_empty")]
+    pub health: BackupHealth,
     /// What is being done.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub activity: Option<Activity>,
@@ -183,6 +198,46 @@ pub struct Status {
     /// The directories that restores have replaced, as `NODE:PATH`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub kept: Vec<String>,
+}
+
+impl Status {
+    /// Whether the repository may have other backups than those that are listed.
+    pub fn is_listing_uncertain(&self) -> bool {
+        self.is_unlisted || self.health.listing_failure.is_some()
+    }
+
+    /// The newest backup that is not known to be damaged.
+    pub fn newest_sound_backup(&self) -> Option<&Backup> {
+        self.backups.iter().rfind(|backup| !backup.is_damaged)
+    }
+}
+
+/// The condition of a volume's backups.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct BackupHealth {
+    /// Why the repository could not be read, and since when. The list of backups is from before that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listing_failure: Option<Failure>,
+    /// When the backups were last checked and pruned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintained: Option<Timestamp>,
+    /// Why the latest attempt at that failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub maintenance_failure: Option<Failure>,
+    /// The damage that the repository last had, until its warning has run out.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<Failure>,
+    /// The first few mounts inside the volume that the latest backup has left out, relative to its directory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub left_out: Vec<String>,
+}
+
+impl BackupHealth {
+    /// Whether nothing is known.
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Whether a volume gets scheduled backups.
@@ -202,13 +257,16 @@ pub enum Protection {
 pub struct Backup {
     /// The start of restic's snapshot ID.
     pub id: String,
-    /// When it was taken.
+    /// When it was taken, by the server's clock. The order of backups does not depend on it.
     pub time: Timestamp,
     /// What the volume held.
     pub bytes: u64,
     /// Whether it was taken of another PV, which an earlier PVC of this name had.
     #[serde(default, rename = "ofEarlierVolume", skip_serializing_if = "std::ops::Not::not")]
     pub is_of_earlier_volume: bool,
+    /// Whether the repository has lost some of its data.
+    #[serde(default, rename = "damaged", skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
 }
 
 /// A failed attempt. The message may contain the names of a user's files.

@@ -111,6 +111,10 @@ enum SnapshotCommand {
         /// Replace the cluster in the data directory; its files are kept in DATA_DIR/server/replaced-TIME
         #[arg(long)]
         force: bool,
+        /// The original cluster is gone, and this one takes over its volume repository; without this it only reads that, as a
+        /// rehearsal should
+        #[arg(long, conflicts_with = "only")]
+        take_over: bool,
         /// Restore only this file, such as server/tls/ca.pem, and keep the store; can be repeated
         #[arg(long, value_name = "FILE", conflicts_with = "force")]
         only: Vec<PathBuf>,
@@ -213,10 +217,10 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         SnapshotCommand::Verify { snapshot } => {
             verify(&installation, &snapshot).map_err(|error| suggest_earlier(&installation, &snapshot, error))
         }
-        SnapshotCommand::Restore { snapshot, force, only } => {
+        SnapshotCommand::Restore { snapshot, force, take_over, only } => {
             let mut file = open_snapshot(&installation, &snapshot)?;
             let restored = if only.is_empty() {
-                restore::restore(&installation, &mut file, force)
+                restore::restore(&installation, &mut file, restore::Consent { force, take_over })
             } else {
                 restore::restore_files(&installation, &mut file, &only)
             };

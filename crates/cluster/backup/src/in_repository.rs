@@ -15,7 +15,7 @@ use small_code::StableSort;
 
 use crate::archive::Header;
 use crate::flags::ScheduleFlags;
-use crate::repository::Store;
+use crate::repository::{ListedFile, Store};
 use crate::save::Installation;
 use crate::source::OpenStore;
 
@@ -49,7 +49,7 @@ pub(crate) fn is_name(name: &str) -> bool {
 /// The newest first.
 pub(crate) fn list(repository: &Store) -> Result<Vec<Entry>> {
     let mut entries = Vec::new();
-    for (name, size) in repository.list(DIRECTORY)? {
+    for ListedFile { name, size, .. } in repository.list(DIRECTORY)? {
         if let Some(number) = number_in(&name) {
             entries.push(Entry { name, size, number });
         }

@@ -3,7 +3,7 @@
 //! `command`, `repair` and `server` are the entry points. `save` copies a `source` and the `key_files` into an `archive`,
 //! which is kept in a `directory`, in `s3` and `in_repository` of the volumes' backups; `restore` reads it back. `sealing` decides
 //! what may leave the machine, `unsealed` finds what left it before, and `retention` removes only what has the cluster's `identity`.
-//! A server's `record` gives that, and its settings, to the commands, and its `removals` outlast a restore.
+//! Only one cluster is the repository's `writer`. A server's `record` gives its ID, and its settings, to the commands, and its `removals` outlast a restore.
 //! All of these block, and run on a thread of their own.
 
 #[macro_use]
@@ -33,6 +33,7 @@ mod source;
 mod space;
 mod support;
 mod unsealed;
+mod writer;
 
 pub use flags::{ScheduleFlags, parse_schedule, read_passphrase};
 pub use in_repository::{RepositorySnapshot, RepositorySnapshots};
@@ -40,3 +41,4 @@ pub use removals::RemovalsFile;
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
 pub use support::{create_directory, revision_after_recovery, sync_directory};
+pub use writer::{ReadOnly, RepositoryWriter};

@@ -7,13 +7,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
+use jiff::Timestamp;
 use offload::PathExt;
 use offload::fs::File;
 
 use crate::archive::Header;
 use crate::directory;
 use crate::flags::{S3Flags, ScheduleFlags, StorageFlags};
-use crate::s3::{Bucket, BucketAddress};
+pub use crate::s3::is_outage;
+use crate::s3::{Bucket, BucketAddress, Object};
 use crate::support::create_directory;
 
 /// What `--volume-backup-repository` names.
@@ -88,6 +90,17 @@ pub enum Store {
     S3(Box<Bucket>),
 }
 
+/// A file in a listing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedFile {
+    /// The last part of its path.
+    pub name: String,
+    /// In bytes.
+    pub size: u64,
+    /// When it was written, if the store tells.
+    pub modified: Option<Timestamp>,
+}
+
 /// Creating the directory again would put backups on the disk below a mount point.
 pub(crate) fn require_root(root: &Path) -> Result<()> {
     ensure!(root.is_directory(), "the repository {} has disappeared", root.display());
@@ -144,6 +157,15 @@ impl Store {
         Ok(bytes)
     }
 
+    /// `None` if the file does not exist. Of a longer one than `limit`, only that much is read.
+    pub fn read_whole(&self, path: &str, limit: u64) -> Result<Option<Bytes>> {
+        match self.size(path)? {
+            None => Ok(None),
+            Some(0) => Ok(Some(Bytes::new())),
+            Some(size) => self.read(path, 0..size.min(limit)).map(Some),
+        }
+    }
+
     /// `None` unless the file is a snapshot of the cluster that can be read.
     pub(crate) fn read_header(&self, path: &str) -> Result<Option<Header>> {
         match self {
@@ -178,12 +200,17 @@ impl Store {
         }
     }
 
-    /// The names and sizes of the files at any depth below `path`.
-    pub fn list(&self, path: &str) -> Result<Vec<(String, u64)>> {
+    /// The files at any depth below `path`.
+    pub fn list(&self, path: &str) -> Result<Vec<ListedFile>> {
         match self {
             Self::Directory(root) => list_files(root.join(path)),
             Self::S3(bucket) => {
-                Ok(bucket.list_below(path)?.into_iter().map(|object| (object.name, object.size)).collect())
+                let describe = |Object { name, size, modified }| ListedFile {
+                    name,
+                    size,
+                    modified: modified.parse().ok(),
+                };
+                Ok(bucket.list_below(path)?.into_iter().map(describe).collect())
             }
         }
     }
@@ -217,7 +244,7 @@ fn read_file(path: &Path, range: Range<u64>) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn list_files(top: PathBuf) -> Result<Vec<(String, u64)>> {
+fn list_files(top: PathBuf) -> Result<Vec<ListedFile>> {
     let mut files = Vec::new();
     let mut unvisited = vec![top];
     while let Some(directory) = unvisited.pop() {
@@ -226,7 +253,11 @@ fn list_files(top: PathBuf) -> Result<Vec<(String, u64)>> {
             let path = entry.path();
             match if_found(path.lstat(), &path)? {
                 Some(found) if found.is_dir() => unvisited.push(path),
-                Some(found) => files.push((entry.file_name().to_string_lossy().into_owned(), found.len())),
+                Some(found) => files.push(ListedFile {
+                    name: entry.file_name().to_string_lossy().into_owned(),
+                    size: found.len(),
+                    modified: Timestamp::from_second(found.mtime()).ok(),
+                }),
                 None => {}
             }
         }

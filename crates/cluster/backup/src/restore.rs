@@ -20,11 +20,13 @@ use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 
 use crate::archive::{self, Contents, Reader};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
+use crate::record::ServerRecord;
 use crate::save::Installation;
 use crate::support::{
     as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
     revision_after_recovery, sync_directory,
 };
+use crate::writer::Role;
 use crate::{record, removals, space};
 
 /// The directories of `DATA_DIR/server` that describe the state which a restore replaces.
@@ -36,8 +38,18 @@ const REPLACED: &str = "replaced";
 const ENTRY_OVERHEAD_BYTES: u64 = 128;
 const ETCD_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What an administrator has confirmed.
+#[derive(Clone, Copy)]
+pub(crate) struct Consent {
+    /// The cluster in the data directory may be replaced.
+    pub(crate) force: bool,
+    /// The cluster of the snapshot is gone, so this one writes to its volume repository.
+    pub(crate) take_over: bool,
+}
+
 /// Restores the snapshot in `file`.
-pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Result<()> {
+pub(crate) fn restore(target: &Installation, file: &mut File, consent: Consent) -> Result<()> {
+    let Consent { force, take_over } = consent;
     let data_dir = &target.data_dir;
     let clock = Clock::system();
     let passphrase = target.storage.passphrase()?;
@@ -82,6 +94,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let highest_old_revision = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
     let revision = revision_after_recovery(header.revision.max(highest_old_revision.unwrap_or(0)), &clock);
 
+    let role = if take_over { Role::Replacement } else { role_without_consent(data_dir) };
     lock.create()?;
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
     let suspends_users = removals::mark_gap(data_dir, header.cluster.as_deref())?;
@@ -91,7 +104,7 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
     let is_embedded = etcd.is_none();
     let replaced =
         keep_files(&server_dir, &replaced_dir, existing, &unreadable, &reader.files).and_then(|existing| {
-            replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision)
+            replace_cluster_state(data_dir, &replaced_dir, &existing, &mut reader, etcd, revision, &role)
         });
     replaced.context(
         "the restore is incomplete, and no server starts on this data directory until it is run again",
@@ -108,7 +121,22 @@ pub(crate) fn restore(target: &Installation, file: &mut File, force: bool) -> Re
         print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
     print_next_steps(had_member && is_embedded, suspends_users);
+    if role == Role::Copy {
+        print_line(
+            "this cluster only reads a volume repository, so a rehearsal is safe; if it replaces the original, run `skiff volume \
+             take-over` once it has started",
+        );
+    }
     Ok(())
+}
+
+/// A cluster whose only server is restored has ended. One with further servers may be running on those.
+fn role_without_consent(data_dir: &Path) -> Role {
+    let was_only_server = matches!(checks::recorded_store(data_dir), Ok(Some(StoreKind::Embedded)));
+    match ServerRecord::read(data_dir).and_then(|record| record.cluster) {
+        Some(ended) if was_only_server => Role::SuccessorOf(ended),
+        _ => Role::Copy,
+    }
 }
 
 fn print_next_steps(needs_new_etcd: bool, suspends_users: bool) {
@@ -258,6 +286,7 @@ fn replace_cluster_state(
     reader: &mut Reader<'_>,
     etcd: Option<EtcdOptions>,
     revision: Revision,
+    role: &Role,
 ) -> Result<()> {
     let server_dir = data_dir.join("server");
     block_on(managed_etcd::command::uninstall(data_dir, false))
@@ -270,7 +299,8 @@ fn replace_cluster_state(
     }
 
     let encryption = datastore::load_encryption_keys(data_dir)?;
-    let mut entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
+    let entries = std::iter::from_fn(|| reader.next_entry().map_err(as_store_error).transpose());
+    let mut entries = entries.chain([Ok(role.to_entry())]);
     let kind = if let Some(options) = etcd {
         let identity = datastore::identity(&fs::read_to_string(data_dir.join(CA))?)?;
         let store = block_on(EtcdStore::open(EtcdOptions { identity, encryption, ..options }))?;

@@ -12,6 +12,7 @@ pub mod controller;
 pub mod node;
 mod node_reports;
 pub mod options;
+mod progress;
 mod protocol;
 mod repository;
 mod restic;

@@ -5,8 +5,7 @@ use api_machinery::cron::Schedule;
 use clap::Args;
 
 use crate::controller::BackupSettings;
-
-const PERIODS: [&str; 6] = ["last", "hourly", "daily", "weekly", "monthly", "yearly"];
+use crate::repository::PERIODS;
 
 /// When volumes are backed up. The repository is among the flags of snapshots, which it holds too.
 #[derive(Args, Clone, Debug)]
@@ -14,6 +13,9 @@ pub struct VolumeBackupFlags {
     /// When to back up volumes: a cron schedule in UTC, or such as "@every 6h" [default: "0 3 * * *"]
     #[arg(long, value_parser = backup::parse_schedule, value_name = "SCHEDULE")]
     volume_backup_schedule: Option<Schedule>,
+    /// When to check and prune the backups, whether or not new ones succeed [default: "0 5 * * *"]
+    #[arg(long, value_parser = backup::parse_schedule, value_name = "SCHEDULE")]
+    volume_backup_check_schedule: Option<Schedule>,
     /// How many backups of a volume to keep, by last, hourly, daily, weekly, monthly and yearly
     /// [default: last=3,daily=7,weekly=4,monthly=6]
     #[arg(long, value_delimiter = ',', value_parser = parse_retention, value_name = "PERIOD=COUNT")]
@@ -22,8 +24,9 @@ pub struct VolumeBackupFlags {
 
 fn parse_retention(text: &str) -> Result<(&'static str, u16)> {
     let (name, count) = text.split_once('=').context("must be of the form PERIOD=COUNT, such as daily=7")?;
-    let Some(period) = PERIODS.into_iter().find(|period| *period == name.trim()) else {
-        bail!("the period must be one of {}", PERIODS.join(", "));
+    let periods = PERIODS.map(|(name, _)| name);
+    let Some(period) = periods.into_iter().find(|period| *period == name.trim()) else {
+        bail!("the period must be one of {}", periods.join(", "));
     };
 
     match count.trim().parse() {
@@ -37,21 +40,27 @@ impl VolumeBackupFlags {
     pub fn settings(&self, snapshots: &backup::ScheduleFlags) -> Result<Option<BackupSettings>> {
         let Some(location) = snapshots.repository()? else {
             ensure!(
-                self.volume_backup_schedule.is_none() && self.volume_backup_retention.is_empty(),
-                "--volume-backup-schedule and --volume-backup-retention require --volume-backup-repository"
+                self.volume_backup_schedule.is_none()
+                    && self.volume_backup_check_schedule.is_none()
+                    && self.volume_backup_retention.is_empty(),
+                "--volume-backup-schedule, --volume-backup-check-schedule and --volume-backup-retention require \
+                 --volume-backup-repository"
             );
             return Ok(None);
         };
 
-        let schedule = match &self.volume_backup_schedule {
-            Some(schedule) => schedule.clone(),
-            None => backup::parse_schedule("0 3 * * *")?,
+        let or_default = |given: &Option<Schedule>, default| match given {
+            Some(schedule) => Ok(schedule.clone()),
+            None => backup::parse_schedule(default),
         };
+        let schedule = or_default(&self.volume_backup_schedule, "0 3 * * *")?;
+        let check_schedule = or_default(&self.volume_backup_check_schedule, "0 5 * * *")?;
+
         let mut retention = self.volume_backup_retention.clone();
         if retention.is_empty() {
             retention = vec![("last", 3), ("daily", 7), ("weekly", 4), ("monthly", 6)];
         }
-        Ok(Some(BackupSettings { location, schedule, retention }))
+        Ok(Some(BackupSettings { location, schedule, check_schedule, retention }))
     }
 }
 

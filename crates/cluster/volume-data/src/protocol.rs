@@ -25,6 +25,8 @@ use tokio::sync::mpsc;
 pub const NEXT: &str = "/next";
 /// One pass of a move: the source puts it, and the target gets it.
 pub const PASS: &str = "/pass";
+/// Takes the bytes that the current step has to read in all.
+pub const TOTAL: &str = "/total";
 /// The prefix of restic's requests.
 pub const REPOSITORY: &str = "/repository";
 
@@ -37,6 +39,8 @@ pub const CONNECTION_BYTES: u32 = 8 * STREAM_BYTES;
 pub const FRAME_BYTES: u32 = 256 << 10;
 /// The limit on an order and on a reply.
 pub const MAX_MESSAGE_BYTES: usize = 16 << 10;
+/// The limit on what a node notes with a backup.
+pub const MAX_MEMO_BYTES: usize = 256;
 /// Why a volume is neither backed up nor moved.
 pub const FILES_MISSING: &str = "the volume's directory is another one than before, and lacks its files; a copy may have been \
     interrupted. Bring the data back, or start its pod and follow `skiff why`";
@@ -58,7 +62,7 @@ pub struct Order {
 #[derive(Serialize, Deserialize)]
 pub enum Step {
     /// Back the volume up. The snapshot that restic saves last is of one instant.
-    Backup { password: String, parent: Option<Parent>, max_pause: Duration },
+    Backup(BackupOrder),
     /// Report what the volume holds.
     Measure,
     /// Create the directory of the new copy, if its disk has room for this much.
@@ -81,6 +85,35 @@ pub enum Step {
     Undelete,
 }
 
+#[derive(Serialize, Deserialize)]
+pub struct BackupOrder {
+    pub password: String,
+    /// `None` if all files must be read.
+    pub parent: Option<Parent>,
+    pub max_pause: Duration,
+    /// For 0.5: its servers send none.
+    #[serde(default)]
+    pub label: Option<Label>,
+}
+
+/// What the server has restic's snapshot say, for those who read the repository without its catalog.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Label {
+    /// Separated by commas.
+    pub tags: String,
+    pub time: Timestamp,
+}
+
+/// What a backup holds.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Contents {
+    pub bytes: u64,
+    pub has_holes: bool,
+    /// Comes back as [`Parent::memo`]. At most [`MAX_MEMO_BYTES`].
+    pub memo: String,
+}
+
 /// A deleted volume, as its node describes it.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Found {
@@ -93,7 +126,11 @@ pub struct Found {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Parent {
     pub id: String,
+    /// For 0.5: its agents need it. It is by the server's clock.
     pub time: Timestamp,
+    /// What the node that took it has noted; empty if that is not known.
+    #[serde(default)]
+    pub memo: String,
 }
 
 /// Each step sets the fields that it has a result for.
@@ -109,6 +146,10 @@ pub struct Reply {
     pub fingerprint: String,
     /// How long pods were paused.
     pub paused: Option<Duration>,
+    /// For 0.5: its agents report none after a backup.
+    pub contents: Option<Contents>,
+    /// The first few mounts inside the volume, whose files are not copied. They are relative to its directory.
+    pub left_out: Vec<String>,
     /// Whether a directory was set aside.
     pub has_kept: bool,
     pub found: Option<Found>,

@@ -29,6 +29,8 @@ const OWN_COPY: &str = "agent/programs/restic-0.18.1";
 const MIN_VERSION: (u32, u32) = (0, 14);
 /// The first with `restore --sparse` and `backup --no-scan`.
 const SPARSE_VERSION: (u32, u32) = (0, 15);
+/// The first that keeps the right parts of files that a restore finds.
+const RESUMING_VERSION: (u32, u32) = (0, 17);
 
 /// Only a hang takes this long.
 pub const NO_LIMIT: Duration = Duration::from_hours(72);
@@ -158,6 +160,10 @@ impl Restic {
         self.program.version >= SPARSE_VERSION
     }
 
+    pub fn can_resume_restore(&self) -> bool {
+        self.program.version >= RESUMING_VERSION
+    }
+
     /// A command that sees no volume.
     pub fn command(&self, args: &[&str]) -> Command {
         // Few connections, small packs and an eager collector keep it within a small machine's memory.
@@ -168,6 +174,7 @@ impl Restic {
             ("RESTIC_PASSWORD", &self.password),
             ("RESTIC_PACK_SIZE", "8"),
             ("GOGC", "50"),
+            ("TZ", "UTC"),
         ] {
             command.env.insert(name.into(), value.into());
         }

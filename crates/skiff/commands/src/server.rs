@@ -110,6 +110,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     }
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if let Some(mut config) = volumes {
+        config.writer = Some(backup::RepositoryWriter::new(datastore.store(), config.server.clone()));
         config.snapshots = RepositorySnapshots::new(flags.installation()?, &flags.snapshots, &datastore);
         start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }

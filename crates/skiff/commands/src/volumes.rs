@@ -53,5 +53,6 @@ pub fn controller_config(flags: &ServerFlags) -> Result<Option<Config>> {
         restic: restic_sources(&flags.node)?,
         server: flags.node.name()?,
         snapshots: None,
+        writer: None,
     }))
 }

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ListParams;
 use pod_rules::local_path;
-use pod_rules::volume_status::{Protection, Status, status};
+use pod_rules::volume_status::{Backup, BackupHealth, Protection, Status, status};
 use pod_rules::volumes::{PROVISIONER, annotation, is_bound};
 
 use super::deleted::Listing;
@@ -37,12 +37,37 @@ pub fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
 }
 
 fn describe_last_backup(status: &Status, now: Timestamp) -> String {
-    match (status.backups.iter().rfind(|backup| !backup.is_of_earlier_volume), status.protection) {
+    let last = status.backups.iter().rfind(|backup| !backup.is_of_earlier_volume && !backup.is_damaged);
+    match (last, status.protection) {
         (Some(backup), _) => format!("{} ago", since(backup.time, now)),
+        _ if status.is_listing_uncertain() => "unknown".to_owned(),
+        _ if status.backups.iter().any(|backup| !backup.is_of_earlier_volume) => "damaged".to_owned(),
         (None, Protection::Off) => "off".to_owned(),
         (None, Protection::Excluded) => "excluded".to_owned(),
         (None, Protection::Scheduled) => "none yet".to_owned(),
     }
+}
+
+/// What keeps the list of backups from being all that a user needs to know.
+fn describe_health(status: &Status) -> Vec<String> {
+    let BackupHealth { listing_failure, maintenance_failure, damage, left_out, .. } = &status.health;
+    let mut notes = Vec::new();
+    match listing_failure {
+        Some(failure) => notes.push(format!(
+            "the repository cannot be read, so its backups may be others: {}",
+            failure.message
+        )),
+        None if status.is_unlisted => notes.push("the repository has not been read yet".to_owned()),
+        None => {}
+    }
+    notes.extend(maintenance_failure.as_ref().map(|failure| format!("check failed: {}", failure.message)));
+    notes.extend(
+        damage.as_ref().map(|damage| format!("damage found at {:.0}: {}", damage.time, damage.message)),
+    );
+    if !left_out.is_empty() {
+        notes.push(format!("backups leave out the mounts at {}", left_out.join(", ")));
+    }
+    notes
 }
 
 fn describe_state(status: &Status) -> String {
@@ -51,6 +76,7 @@ fn describe_state(status: &Status) -> String {
         status.activity.as_ref().map(|activity| format!("{}: {}", activity.action.name(), activity.step)),
     );
     notes.extend(status.backup_failure.as_ref().map(|failure| format!("backup failed: {}", failure.message)));
+    notes.extend(describe_health(status));
     if status.protection != Protection::Scheduled && !status.backups.is_empty() {
         notes.push("no scheduled backups".to_owned());
     }
@@ -125,6 +151,15 @@ pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -
     Ok(())
 }
 
+fn describe_backup(backup: &Backup) -> &'static str {
+    match (backup.is_damaged, backup.is_of_earlier_volume) {
+        (true, true) => "damaged; of an earlier volume",
+        (true, false) => "damaged",
+        (false, true) => "of an earlier volume",
+        (false, false) => "",
+    }
+}
+
 pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
     let status = status(claim)
         .filter(|status| !status.node.is_empty())
@@ -138,7 +173,7 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
                 backup.time.to_string(),
                 since(backup.time, now),
                 describe_bytes(backup.bytes),
-                if backup.is_of_earlier_volume { "of an earlier volume" } else { "" }.to_owned(),
+                describe_backup(backup).to_owned(),
             ]
         })
         .collect();
@@ -149,6 +184,8 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
     }
 
     let mut notes: Vec<String> = status.kept.iter().map(|place| format!("kept copy: {place}")).collect();
+    notes.extend(describe_health(&status));
+    notes.extend(status.health.maintained.map(|time| format!("last check: {time:.0}")));
     notes.extend(status.backup_due.map(|due| format!("next backup: {due:.0}")));
     notes.extend(
         status

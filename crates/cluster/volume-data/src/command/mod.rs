@@ -2,16 +2,20 @@
 
 mod deleted;
 mod list;
+mod moving;
 mod request;
+mod restoring;
+mod take_over;
 
 use anyhow::{Result, bail};
 use api_client::Context;
 use api_machinery::names::is_dns1123_subdomain;
-use api_machinery::quantity::Quantity;
 use clap::{Args, Subcommand};
 use pod_rules::volume_status::{Action, Request};
 
+use self::moving::MoveFlags;
 use self::request::Requester;
+use self::restoring::RestoreFlags;
 
 const REQUEST_ID_LENGTH: usize = 12;
 
@@ -33,6 +37,10 @@ pub enum VolumeCommand {
     Restore(RestoreFlags),
     /// Move a volume to another node; its pods are stopped only for the last changes
     Move(MoveFlags),
+    /// Read all backups of a volume now, and repair and prune them; fails if one is damaged
+    Check(Claim),
+    /// Let this restored cluster write to the repository in the original's place; only for administrators
+    TakeOver,
     /// Remove the copies of a volume that restores have kept
     Discard(Claim),
     /// Stop a volume's backup, restore or move
@@ -83,45 +91,6 @@ pub struct Force {
     force: bool,
 }
 
-/// Flags of `skiff volume move`.
-#[derive(Args)]
-pub struct MoveFlags {
-    #[command(flatten)]
-    claim: Claim,
-    /// The node that gets the volume
-    #[arg(long, value_parser = parse_name, value_name = "NODE")]
-    to: String,
-    #[command(flatten)]
-    force: Force,
-}
-
-/// Flags of `skiff volume restore`.
-#[derive(Args)]
-pub struct RestoreFlags {
-    #[command(flatten)]
-    claim: Claim,
-    /// ID of the backup, as `skiff volume list PVC` shows it; defaults to the latest
-    #[arg(long, value_parser = parse_name, value_name = "ID")]
-    backup: Option<String>,
-    /// Restore on this node instead of the volume's own, which may be dead
-    #[arg(long, value_parser = parse_name, value_name = "NODE")]
-    to: Option<String>,
-    /// Restore into a new PVC of this name, and leave the volume alone
-    #[arg(long = "as", visible_alias = "into", value_parser = parse_name, value_name = "NEW_PVC")]
-    new_claim: Option<String>,
-    /// Size of a PVC that is created, such as 10Gi; needed if the original has been deleted
-    #[arg(long, value_parser = parse_size)]
-    size: Option<String>,
-    /// StorageClass of a PVC that is created; defaults to the original's, or local-path
-    #[arg(long, value_parser = parse_name, value_name = "CLASS")]
-    storage_class: Option<String>,
-    /// Take the backup from a deleted namespace of the same name; only for administrators
-    #[arg(long, value_parser = parse_name, value_name = "UID")]
-    namespace_uid: Option<String>,
-    #[command(flatten)]
-    force: Force,
-}
-
 /// Also takes `pvc/NAME`, as kubectl prints it.
 fn parse_name(text: &str) -> Result<String> {
     let name = text.strip_prefix("pvc/").or(text.strip_prefix("persistentvolumeclaim/")).unwrap_or(text);
@@ -129,11 +98,6 @@ fn parse_name(text: &str) -> Result<String> {
         Some(problem) => bail!("{problem}"),
         None => Ok(name.to_owned()),
     }
-}
-
-fn parse_size(text: &str) -> Result<String> {
-    Quantity::parse(text)?;
-    Ok(text.to_owned())
 }
 
 /// Runs a subcommand in `namespace`, which the user has named or else is the kubeconfig's.
@@ -159,6 +123,8 @@ pub async fn run(
             list::volumes(&context, list::Scope::AllOrElse(namespace), namespace).await
         }
         VolumeCommand::Backup(claim) => requester.submit(&claim.pvc, request(Action::Backup)).await,
+        VolumeCommand::Check(claim) => requester.submit(&claim.pvc, request(Action::Check)).await,
+        VolumeCommand::TakeOver => take_over::run(&context).await,
         VolumeCommand::Discard(claim) => requester.submit(&claim.pvc, request(Action::Discard)).await,
         VolumeCommand::Cancel(claim) => requester.cancel(&claim.pvc, request(Action::Cancel)).await,
         VolumeCommand::Undelete(UndeleteFlags { claim, new_claim, namespace_uid }) => {
@@ -168,19 +134,9 @@ pub async fn run(
         VolumeCommand::Purge(claim) => {
             deleted::purge(&context, namespace, &claim.pvc, claim.id.as_deref()).await
         }
-        VolumeCommand::Move(MoveFlags { claim, to, force }) => {
-            requester
-                .submit(&claim.pvc, Request { to: Some(to), force: force.force, ..request(Action::Move) })
-                .await
-        }
+        VolumeCommand::Move(flags) => moving::run(&context, namespace, flags, request(Action::Move)).await,
         VolumeCommand::Restore(flags) => {
-            let RestoreFlags { claim, backup, to, new_claim, size, storage_class, namespace_uid, force } =
-                flags;
-            let request =
-                Request { to, backup, namespace_uid, force: force.force, ..request(Action::Restore) };
-            requester
-                .restore(&claim.pvc, request, request::NewClaim { name: new_claim, size, storage_class })
-                .await
+            restoring::run(&context, namespace, flags, request(Action::Restore)).await
         }
     }
 }

@@ -38,7 +38,7 @@ fn pending_request(claim: &PersistentVolumeClaim) -> Option<Request> {
     Request::decode(annotation(&claim.metadata, REQUEST)?).ok()
 }
 
-fn conclude(outcome: Outcome) -> Result<()> {
+pub fn conclude(outcome: Outcome) -> Result<()> {
     ensure!(outcome.succeeded, "{}", outcome.message);
     println!("{}", escape(&outcome.message));
     Ok(())

@@ -9,7 +9,6 @@ use anyhow::{Context as _, Result};
 use api_client::Context;
 use api_client::events::Recorder;
 use api_client::problem::{self, ProblemReporter};
-use backup::repository::Location;
 use backup::{RepositorySnapshot, RepositorySnapshots};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -18,7 +17,7 @@ use transport::retry::Backoff;
 
 use super::{CLOCK_INTERVAL, Config};
 use crate::protocol::{blocking, describe_error};
-use crate::repository::Repository;
+use crate::repository::{Purpose, Repositories};
 use crate::restic::Side;
 
 const RETRY: Backoff = Backoff::from_millis(5_000, 600_000);
@@ -34,8 +33,7 @@ struct Saved {
 pub struct ClusterSnapshots {
     context: Context,
     source: RepositorySnapshots,
-    location: Location,
-    server: String,
+    repositories: Arc<Repositories>,
     work_dir: PathBuf,
     /// Locked while one is being saved.
     last: Arc<Mutex<Option<Saved>>>,
@@ -43,12 +41,16 @@ pub struct ClusterSnapshots {
 }
 
 impl ClusterSnapshots {
-    pub fn new(context: &Context, config: &Config, events: &Recorder) -> Option<ClusterSnapshots> {
+    pub fn new(
+        context: &Context,
+        config: &Config,
+        repositories: Arc<Repositories>,
+        events: &Recorder,
+    ) -> Option<ClusterSnapshots> {
         Some(ClusterSnapshots {
             source: config.snapshots.clone()?,
-            location: config.backups.as_ref()?.location.clone(),
+            repositories,
             context: context.clone(),
-            server: config.server.clone(),
             work_dir: config.restic.work_dirs(Side::Server),
             last: Arc::default(),
             problem: ProblemReporter::new(
@@ -60,14 +62,10 @@ impl ClusterSnapshots {
         })
     }
 
-    async fn open(&self) -> Result<Repository> {
-        Repository::open(&self.context, &self.location, &self.server, true).await
-    }
-
     /// Returns a snapshot in the repository that has its key, and was begun at this time or later.
     pub async fn ensure(&self, not_before: Timestamp) -> Result<RepositorySnapshot> {
         // The key is read before the snapshot begins, which therefore holds it.
-        let repository = self.open().await?;
+        let repository = self.repositories.open(Purpose::Write).await?;
         let (store, key_id) = (repository.store(), repository.key_id());
 
         // The thread keeps the lock if the job is cancelled.
@@ -96,13 +94,8 @@ impl ClusterSnapshots {
         Ok(snapshot)
     }
 
-    /// Whether the repository's newest snapshot was taken at this time or later.
-    pub async fn has_one_since(&self, time: Timestamp) -> Result<bool> {
-        Ok(self.newest_time().await?.is_some_and(|newest| newest >= time))
-    }
-
     async fn newest_time(&self) -> Result<Option<Timestamp>> {
-        let store = self.open().await?.store();
+        let store = self.repositories.open(Purpose::Write).await?.store();
         blocking(move || RepositorySnapshots::newest_time(&store)).await
     }
 

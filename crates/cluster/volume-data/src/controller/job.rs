@@ -1,91 +1,37 @@
-//! One job on one volume: begins an operation in the record, runs it, and records its end, or undoes it.
+//! One job on one volume: begins or resumes an operation in the record, runs it, and records its end, or undoes it.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use api_client::events::{EventType, Recorder, reference};
-use api_client::informer::Informer;
-use api_client::{Api, Context, ObjectKey};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use api_client::events::{EventType, reference};
+use api_client::{Api, ObjectKey};
 use futures::FutureExt as _;
-use k8s_openapi::api::core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use kubelet::volume_sessions::recorded_birth;
-use pod_rules::local_path::NODE;
-use pod_rules::node_status::is_ready;
 use pod_rules::volume_data::{Loss, reported_loss};
-use pod_rules::volume_record::{Operation, Place, Record};
-use pod_rules::volume_status::{Action, Failure, Outcome};
-use pod_rules::volumes::annotation;
+use pod_rules::volume_record::{Operation, Phase, Place, Record};
+use pod_rules::volume_status::{Action, Failure};
+use tokio::time::Instant;
 
-use super::cluster_snapshots::ClusterSnapshots;
-use super::plan::{self, Task, View};
-use super::record::{self, Change};
-use super::session::Session;
-use super::slots::{Slot, Stop};
-use super::{BackupSettings, Config, metrics};
+use super::environment::Environment;
+use super::metrics;
+use super::plan::{self, Chores, Task};
+use super::record::{self, Transition};
+use super::session::{ConnectionLost, Session};
+use super::slots::{Chore, Slot, Stop};
+use super::state::{Abort, LocalVolume};
 use crate::protocol::{FILES_MISSING, describe_error, place_of};
-use crate::repository::{ClaimRepository, Repository};
+use crate::repository::{ClaimRepository, Purpose, claim_directory};
 
 const OPERATION_ID_LENGTH: usize = 8;
 /// The delay after a job that could not record its end, which would otherwise be repeated at once.
 const FAILURE_DELAY: Duration = Duration::from_secs(5);
+/// How long an interrupted operation waits for its node, which may be starting too.
+const NODE_TIMEOUT: Duration = Duration::from_mins(10);
+const NODE_INTERVAL: Duration = Duration::from_secs(1);
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// What all jobs share.
-pub struct Environment {
-    pub context: Context,
-    pub config: Config,
-    /// `None` without a repository, or without a passphrase.
-    pub cluster_snapshots: Option<ClusterSnapshots>,
-    pub volumes: Informer<PersistentVolume>,
-    pub nodes: Informer<Node>,
-    pub events: Recorder,
-    /// By PVC and ID.
-    pub outdated_requests: offload::Mutex<Vec<(ObjectKey, String)>>,
-}
-
-impl Environment {
-    pub fn node(&self, name: &str) -> Option<Arc<Node>> {
-        self.nodes.get(&ObjectKey::new("", name))
-    }
-
-    pub fn is_node_ready(&self, name: &str) -> bool {
-        self.node(name).is_some_and(|node| is_ready(&node))
-    }
-
-    pub fn ready_node(&self, name: &str) -> Result<Arc<Node>> {
-        match self.node(name) {
-            Some(node) if is_ready(&node) => Ok(node),
-            Some(_) => bail!("node {name} is not ready"),
-            None => bail!("node {name} does not exist"),
-        }
-    }
-
-    pub fn backup_settings(&self) -> Result<&BackupSettings> {
-        self.config
-            .backups
-            .as_ref()
-            .context("volumes have no backups until the servers have --volume-backup-repository")
-    }
-
-    pub fn view<'a>(
-        &'a self,
-        volume: &'a PersistentVolume,
-        record: &'a Record,
-        claim: Option<&'a PersistentVolumeClaim>,
-    ) -> View<'a> {
-        let names = record.nodes().chain(annotation(&volume.metadata, NODE));
-        View {
-            volume,
-            record,
-            claim,
-            nodes: names.filter_map(|name| self.node(name)).collect(),
-            schedule: self.config.backups.as_ref().map(|settings| &settings.schedule),
-            now: self.context.clock.now(),
-        }
-    }
-}
 
 pub struct Job {
     pub environment: Arc<Environment>,
@@ -105,7 +51,7 @@ pub struct Objects {
 
 impl Job {
     pub async fn run(self, task: Task) {
-        if let Err(error) = self.run_task(task).boxed().await {
+        if let Err(error) = self.run_task(&task).boxed().await {
             tracing::warn!(
                 volume = self.volume,
                 error = describe_error(&error),
@@ -121,9 +67,12 @@ impl Job {
         {
             tracing::warn!(volume = self.volume, "the cache of PersistentVolumes lags behind");
         }
+        if task == Task::List && !self.slot.is_stopped() {
+            self.environment.unlisted.lock().remove(&self.volume);
+        }
     }
 
-    async fn run_task(&self, task: Task) -> Result<()> {
+    async fn run_task(&self, task: &Task) -> Result<()> {
         // The cache that chose the task may be old, and nothing must be done twice.
         let Some(volume) = Api::<PersistentVolume>::all(self.client().clone()).get_opt(&self.volume).await?
         else {
@@ -131,71 +80,106 @@ impl Job {
         };
         let record = Record::of(&volume)?;
         let claim = self.read_claim(&volume).await?;
-        if self.environment.view(&volume, &record, claim.as_ref()).next_task(task == Task::Clean).as_ref()
-            != Some(&task)
-        {
+        let view = self.environment.view(&volume, &record, claim.as_ref());
+        if view.next_task(Chores::of(task)).as_ref() != Some(task) {
             return Ok(());
         }
 
-        let (request, action) = match &task {
-            Task::Clean => return self.clean().await.map(drop),
-            Task::SearchBackups => return self.search_backups().boxed().await,
-            Task::Undo => return self.end_interrupted(&volume, &record, claim.as_ref()).boxed().await,
-            Task::ScheduledBackup => ("", Action::Backup),
-            Task::Request(request) => (request.id.as_str(), request.action),
+        let Some((request, action)) = task.order() else {
+            return match task {
+                Task::Clean => self.clean().await.map(drop),
+                Task::List => self.list_backups().boxed().await,
+                _ => self.undo(&volume, &record, claim.as_ref()).boxed().await,
+            };
         };
 
         let claim = claim.context("the PVC does not exist")?;
         let running = async {
-            ensure!(
-                !self
-                    .environment
-                    .outdated_requests
-                    .lock()
-                    .contains(&(self.claim.clone(), request.to_owned())),
-                "the request is from before the server started; repeat it if it is still wanted"
-            );
             let objects = Objects { place: place_of(&volume)?, volume, record, claim: claim.clone() };
-            match (&task, action) {
-                (Task::Request(request), Action::Restore | Action::Move) => {
-                    self.relocate(&objects, request).boxed().await
-                }
-                (Task::Request(request), Action::Undelete) => self.undelete(&objects, request).boxed().await,
-                (_, Action::Discard) => self.discard(request).boxed().await,
-                _ => self.unless_stopped(self.back_up(&objects, request).boxed()).await,
-            }
+            self.carry_out(task, &objects).await
         };
         match running.await {
-            Ok(message) => {
+            Ok(None) => Ok(()),
+            Ok(Some(message)) => {
                 tracing::info!(claim = %self.claim, action = action.name(), "{message}");
                 self.report(&claim, EventType::Normal, action, message);
+                Ok(())
+            }
+            Err(error) if error.is::<ConnectionLost>() && plan::is_resumable(self.read().await?.record()) => {
+                tracing::warn!(claim = %self.claim, action = action.name(), error = describe_error(&error), "resuming");
                 Ok(())
             }
             Err(error) => self.record_failure(request, action, &error, Some(&claim)).await,
         }
     }
 
+    /// Returns the message of the outcome, if that is worth an event.
+    async fn carry_out(&self, task: &Task, objects: &Objects) -> Result<Option<String>> {
+        let request = match task {
+            Task::Request(request) => request,
+            Task::Resume { .. } => return self.resume(objects).boxed().await.map(Some),
+            Task::Maintain => return self.maintain("").boxed().await,
+            _ => return self.back_up(objects, "").boxed().await.map(Some),
+        };
+
+        let is_outdated =
+            self.environment.outdated_requests.lock().contains(&(self.claim.clone(), request.id.clone()));
+        ensure!(
+            !is_outdated,
+            "the request is from before the server started; repeat it if it is still wanted"
+        );
+        let message = match request.action {
+            Action::Restore | Action::Move => self.relocate(objects, request).boxed().await,
+            Action::Undelete => self.undelete(objects, request).boxed().await,
+            Action::Discard => self.discard(&request.id).boxed().await,
+            Action::Check => return self.maintain(&request.id).boxed().await,
+            Action::Backup => self.back_up(objects, &request.id).boxed().await,
+            Action::Cancel => Err(Stop::Cancelled.into()),
+        };
+        message.map(Some)
+    }
+
+    /// Goes on with the record's operation, after a restart of the server or of the node.
+    async fn resume(&self, objects: &Objects) -> Result<String> {
+        let operation = objects.record.operation.as_ref().context("no operation to resume")?;
+        let resumption = operation.resumption.as_ref().context("the operation cannot be resumed")?;
+        // Each backup takes a snapshot of the cluster, so a recovery always finds one that seems interrupted.
+        if resumption.cluster != self.environment.repositories()?.cluster().await? {
+            return Err(Stop::Inherited.into());
+        }
+        self.update(&|volume| volume.resume(&operation.id)).await?;
+
+        let node = &operation.target.as_ref().unwrap_or(&objects.place).node;
+        self.unless_stopped(self.wait_for_node(node)).await.context("interrupted")?;
+        match &resumption.restore {
+            Some(request) => self.relocate(objects, request).boxed().await,
+            None => self.back_up(objects, &operation.request).boxed().await,
+        }
+    }
+
+    async fn wait_for_node(&self, node: &str) -> Result<()> {
+        self.slot.set_step("interrupted; waiting for its node");
+        let deadline = Instant::now() + NODE_TIMEOUT;
+        loop {
+            match self.open_session(node, "").await {
+                Err(_) if Instant::now() < deadline && self.environment.node(node).is_some() => {
+                    tokio::time::sleep(NODE_INTERVAL).await;
+                }
+                opened => return opened.map(drop),
+            }
+        }
+    }
+
     /// Ends an operation that no job is running, after a restart or in a cluster that was restored from a snapshot.
-    async fn end_interrupted(
+    async fn undo(
         &self,
         volume: &PersistentVolume,
         record: &Record,
         claim: Option<&PersistentVolumeClaim>,
     ) -> Result<()> {
         let operation = record.operation.as_ref().context("no operation to undo")?;
-        let interrupted = format!(
-            "interrupted by a restart of the server; the volume is still on node {}",
-            place_of(volume)?.node
-        );
-
-        let error = match self.complete_interrupted(volume, record, operation).await {
-            Ok(Some(message)) => {
-                tracing::info!(claim = %self.claim, action = operation.action.name(), "{message}");
-                return Ok(());
-            }
-            Ok(None) => anyhow!(interrupted),
-            Err(error) => error.context(interrupted),
-        };
+        let node = place_of(volume)?.node;
+        let error = anyhow!("interrupted by a restart of the server; the volume is still on node {node}");
         self.record_failure(&operation.request, operation.action, &error, claim).await
     }
 
@@ -209,8 +193,21 @@ impl Job {
         Ok(claim.filter(|claim| plan::is_claim_of(claim, volume)))
     }
 
-    pub async fn update(&self, change: Change<'_>) -> Result<(PersistentVolume, Record)> {
-        record::update(self.client(), &self.volume, change).await
+    pub async fn read(&self) -> Result<LocalVolume> {
+        LocalVolume::new(Api::<PersistentVolume>::all(self.client().clone()).get(&self.volume).await?)
+    }
+
+    pub async fn update(&self, transition: Transition<'_>) -> Result<LocalVolume> {
+        record::update(self.client(), &self.volume, transition).await
+    }
+
+    /// Writes a change that is possible in every phase.
+    pub async fn note(&self, change: &(dyn Fn(&mut LocalVolume) + Sync)) -> Result<()> {
+        let transition = |volume: &mut LocalVolume| {
+            change(volume);
+            Ok(())
+        };
+        self.update(&transition).await.map(drop)
     }
 
     pub async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
@@ -226,34 +223,34 @@ impl Job {
             id,
             request: request.to_owned(),
             action,
-            previous_backup: None,
+            resumption: None,
             target,
             suspended_affinity: None,
             is_switching: false,
         }
     }
 
-    /// From here on, nodes follow the operation's orders, and a crash has it undone.
     pub async fn begin(&self, operation: &Operation, place: &Place) -> Result<()> {
-        let begin = |volume: &mut PersistentVolume, record: &mut Record| {
-            if record.operation.is_some() || place_of(volume)? != *place {
-                bail!("another server has taken over");
-            }
-            record.operation = Some(operation.clone());
-            Ok(())
-        };
-        self.update(&begin).await.map(drop)
+        self.update(&|volume| volume.begin(operation, place)).await.map(drop)
     }
 
     pub async fn open_session(&self, node: &str, operation: &str) -> Result<Session> {
         self.environment.ready_node(node)?;
-        Session::open(self.client(), node, &self.volume, operation).await
+        Session::open(self.client(), node, &self.volume, operation, self.slot.progress.clone()).await
     }
 
-    /// A session that reads the volume. Without its files, it would become the latest backup, or pass for complete on another node.
+    /// Without its files, the volume would become the latest backup, or pass for complete on another node.
+    pub fn check_source(&self, objects: &Objects) -> Result<()> {
+        let lacks_files =
+            reported_loss(&objects.claim).is_some_and(|report| report.loss == Loss::FilesMissing);
+        ensure!(!lacks_files, FILES_MISSING);
+        self.environment.ready_node(&objects.place.node).map(drop)
+    }
+
+    /// A session that reads the volume.
     pub async fn open_source(&self, objects: &Objects, operation: &str) -> Result<Session> {
         let Objects { claim, place, .. } = objects;
-        ensure!(reported_loss(claim).is_none_or(|report| report.loss != Loss::FilesMissing), FILES_MISSING);
+        self.check_source(objects)?;
 
         // Only a pod has a loss reported, so the node checks too.
         let mut session = self.open_session(&place.node, operation).await?;
@@ -261,20 +258,28 @@ impl Job {
         Ok(session)
     }
 
+    pub async fn open_own_repository(&self, purpose: Purpose) -> Result<ClaimRepository> {
+        self.open_repository(&self.claim.name, None, purpose).await
+    }
+
     /// The repository of a PVC in this volume's namespace, or in an earlier namespace of that name.
     pub async fn open_repository(
         &self,
         claim: &str,
         namespace_uid: Option<&str>,
-        may_create: bool,
+        purpose: Purpose,
     ) -> Result<ClaimRepository> {
-        let Environment { context, config, .. } = &*self.environment;
-        let location = &self.environment.backup_settings()?.location;
-        let repository = Repository::open(context, location, &config.server, may_create).await?;
-
+        let repositories = self.environment.repositories()?;
         let namespace = Api::<Namespace>::all(self.client().clone()).get(&self.claim.namespace).await?;
-        let uid = namespace_uid.or(namespace.metadata.uid.as_deref()).unwrap_or_default();
-        Ok(repository.of_claim(&self.claim.namespace, uid, claim))
+        let own_uid = namespace.metadata.uid.as_deref().unwrap_or_default();
+
+        let uid = namespace_uid.unwrap_or(own_uid);
+        let directory = claim_directory(&self.claim.namespace, uid, claim);
+        let progress = self.slot.progress.clone();
+        let mut repository = repositories.open_claim(purpose, directory, &self.volume, progress).await?;
+        // Another PVC's is written by that one's jobs alone.
+        repository.may_write &= uid == own_uid && *claim == *self.claim.name;
+        Ok(repository)
     }
 
     /// Ends the operation, if the job has begun one, and lets pods have the volume where it was.
@@ -285,48 +290,23 @@ impl Job {
         error: &anyhow::Error,
         claim: Option<&PersistentVolumeClaim>,
     ) -> Result<()> {
-        let volume = Api::<PersistentVolume>::all(self.client().clone()).get(&self.volume).await?;
-        if Record::of(&volume)?.operation.is_some_and(|operation| operation.suspended_affinity.is_some()) {
-            self.wait_for_stopping_pods(&place_of(&volume)?.node).await?;
+        let volume = self.read().await?;
+        if matches!(volume.record().phase(), Phase::Held | Phase::Switching) {
+            self.wait_for_stopping_pods(&place_of(volume.object())?.node).await?;
         }
 
-        let is_failure = error.downcast_ref() != Some(&Stop::GivingWay);
+        let stop: Option<&Stop> = error.downcast_ref();
+        let is_failure = !matches!(stop, Some(Stop::GivingWay | Stop::Inherited));
         // A request that its user has cancelled, or made without a repository, says nothing about the volume's backups.
-        let concerns_schedule =
-            request.is_empty() || (!error.is::<Stop>() && self.environment.config.backups.is_some());
+        let is_telling = request.is_empty() || (stop.is_none() && self.environment.config.backups.is_some());
         let message = describe_error(error);
-        let time = self.environment.context.clock.now();
+        let failure = Failure { time: self.environment.context.clock.now(), message: message.clone() };
 
-        let undo = |volume: &mut PersistentVolume, record: &mut Record| {
-            // The write of a success may have been applied although its response was lost.
-            if record.operation.is_none()
-                && record.outcome.as_ref().is_some_and(|outcome| outcome.request == request)
-            {
-                return Ok(());
-            }
-
-            let mut message = message.clone();
-            if let Some(operation) = record.operation.take_if(|operation| operation.request == request) {
-                let place = place_of(volume)?;
-                record.leftovers.extend(plan::leftovers_of(&operation, &self.volume, &place));
-                if let Some(affinity) = operation.suspended_affinity {
-                    volume.spec.get_or_insert_default().node_affinity = Some(affinity);
-                }
-                if operation.is_switching && operation.target == Some(place) {
-                    message +=
-                        ". The volume has either its earlier files or the backup's, and the others are kept";
-                }
-            }
-
-            if action == Action::Backup && is_failure && concerns_schedule {
-                record.backup_failure = Some(Failure { time, message: message.clone() });
-            }
-            if !request.is_empty() {
-                record.outcome = Some(Outcome { request: request.to_owned(), succeeded: false, message });
-            }
-            Ok(())
-        };
-        self.update(&undo).await?;
+        if action == Action::Check && is_failure {
+            self.slot.postpone(Chore::Maintain);
+        }
+        let abort = Abort { request, action, failure, concerns_backups: is_failure && is_telling };
+        self.update(&|volume| volume.abort(&abort)).await?;
 
         if is_failure {
             tracing::warn!(claim = %self.claim, action = action.name(), error = message, "an operation on a volume has failed");

@@ -1,35 +1,32 @@
 //! Has nodes rename or remove the directories that are no longer a volume.
 
 use anyhow::{Result, bail};
-use api_client::Api;
-use k8s_openapi::api::core::v1::PersistentVolume;
-use pod_rules::volume_record::{Fate, Leftover, Place, Record, Sibling};
-use pod_rules::volume_status::Outcome;
+use pod_rules::volume_record::{Leftover, Place};
 
 use super::job::Job;
+use super::slots::Chore;
+use super::state::LocalVolume;
 use crate::protocol::{Step, describe_error};
 
 impl Job {
     /// Deals with the leftovers on nodes that are ready, and returns those that remain. A node's failure is retried later.
     pub async fn clean(&self) -> Result<Vec<Leftover>> {
-        let mut volume = Api::<PersistentVolume>::all(self.client().clone()).get(&self.volume).await?;
-        let mut record = Record::of(&volume)?;
-        let claim = self.read_claim(&volume).await?;
+        let mut volume = self.read().await?;
+        let claim = self.read_claim(volume.object()).await?;
 
-        if self.environment.view(&volume, &record, claim.as_ref()).remaining_leftovers() != record.leftovers {
-            let reclaim = |volume: &mut PersistentVolume, record: &mut Record| {
-                record.leftovers =
-                    self.environment.view(volume, record, claim.as_ref()).remaining_leftovers();
-                Ok(())
-            };
-            (volume, record) = self.update(&reclaim).await?;
+        let remaining_in = |volume: &LocalVolume| {
+            self.environment.view(volume.object(), volume.record(), claim.as_ref()).remaining_leftovers()
+        };
+        if remaining_in(&volume) != volume.record().leftovers {
+            volume = self.update(&|volume| volume.reclaim(remaining_in(volume))).await?;
         }
 
+        let record = volume.record();
         let mut remaining = record.leftovers.clone();
-        let view = self.environment.view(&volume, &record, claim.as_ref());
+        let view = self.environment.view(volume.object(), record, claim.as_ref());
         for leftover in record.leftovers.iter().filter(|leftover| view.is_cleanable(leftover)) {
             match self.clean_one(leftover).await {
-                Ok(record) => remaining = record.leftovers,
+                Ok(volume) => remaining.clone_from(&volume.record().leftovers),
                 Err(error) => {
                     let Place { node, path } = &leftover.place;
                     tracing::warn!(
@@ -38,42 +35,30 @@ impl Job {
                         error = describe_error(&error),
                         "failed to clean up a copy of a volume; retrying later"
                     );
-                    self.slot.cleaning_failed();
+                    self.slot.postpone(Chore::Clean);
                 }
             }
         }
         Ok(remaining)
     }
 
-    async fn clean_one(&self, leftover: &Leftover) -> Result<Record> {
+    async fn clean_one(&self, leftover: &Leftover) -> Result<LocalVolume> {
         let mut session = self.open_session(&leftover.place.node, &leftover.operation).await?;
         let reply = session.call(Step::Clean(leftover.clone())).await?;
 
-        let path = Sibling::Replaced.path(&leftover.place.path, &self.volume, &leftover.operation);
-        let kept = Leftover {
-            place: Place { path, ..leftover.place.clone() },
-            fate: Fate::Keep,
-            ..leftover.clone()
-        };
-        let (_, record) = self
-            .update(&|_, record| {
-                record.leftovers.retain(|other| other != leftover);
-                record.leftovers.extend(reply.has_kept.then(|| kept.clone()));
-                Ok(())
-            })
-            .await?;
-        Ok(record)
+        self.update(&|volume| {
+            volume.cleaned(leftover, reply.has_kept);
+            Ok(())
+        })
+        .await
     }
 
     /// Removes the copies that are kept, and forgets those of deleted nodes. Returns the outcome's message.
     pub async fn discard(&self, request: &str) -> Result<String> {
         self.slot.set_step("removing the kept copies");
-        let (_, record) = self
-            .update(&|_, record| {
-                record.leftovers.retain(|leftover| self.environment.node(&leftover.place.node).is_some());
-                for leftover in record.leftovers.iter_mut().filter(|leftover| leftover.fate == Fate::Keep) {
-                    leftover.fate = Fate::Remove;
-                }
+        let discarded = self
+            .update(&|volume| {
+                volume.discard(&|node| self.environment.node(node).is_some());
                 Ok(())
             })
             .await?;
@@ -86,7 +71,8 @@ impl Job {
             );
         }
 
-        let removed: Vec<String> = record
+        let removed: Vec<String> = discarded
+            .record()
             .leftovers
             .iter()
             .map(|leftover| format!("{}:{}", leftover.place.node, leftover.place.path))
@@ -101,12 +87,6 @@ impl Job {
     }
 
     pub async fn record_success(&self, request: &str, message: &str) -> Result<()> {
-        let outcome = Outcome { request: request.to_owned(), succeeded: true, message: message.to_owned() };
-        self.update(&|_, record| {
-            record.outcome = Some(outcome.clone());
-            Ok(())
-        })
-        .await
-        .map(drop)
+        self.note(&|volume| volume.answer(request, true, message)).await
     }
 }

@@ -17,7 +17,7 @@ use super::plan::claim_key;
 static FAILURES: Counter<1> = Counter::new(
     &API_SERVER,
     "skiff_volume_operation_failures_total",
-    "Backups, restores and moves of local-path volumes that failed, by action.",
+    "Backups, checks, restores and moves of local-path volumes that failed, by action.",
     &["action"],
 );
 
@@ -27,7 +27,7 @@ pub fn count_failure(action: Action) {
 
 /// The series are there for as long as the result is kept.
 pub fn register(volumes: Informer<PersistentVolume>, nodes: Informer<Node>) -> Arc<dyn Collector> {
-    for action in [Action::Backup, Action::Restore, Action::Move] {
+    for action in [Action::Backup, Action::Check, Action::Restore, Action::Move] {
         FAILURES.with([action.name()]).add(0);
     }
 
@@ -46,7 +46,10 @@ const FAMILIES: [(&str, &str); 3] = [
         "skiff_volume_backup_last_success_timestamp_seconds",
         "When a local-path volume was last backed up; 0 if never.",
     ),
-    ("skiff_volume_backup_failing", "Whether the latest backup of a local-path volume failed."),
+    (
+        "skiff_volume_backup_failing",
+        "Whether the latest backup of a local-path volume failed or is damaged, or its latest check failed.",
+    ),
     ("skiff_volume_used_bytes", "What a local-path volume holds."),
 ];
 
@@ -70,7 +73,9 @@ impl Collector for Volumes {
             let used =
                 of_node.and_then(|(_, usage)| usage.volumes.get(volume.metadata.name.as_deref()?)?.own);
             let backed_up = record.backed_up.map_or(0, |time| time.as_second());
-            let is_failing = u8::from(record.backup_failure.is_some());
+            let is_damaged = record.backups.last().is_some_and(|backup| backup.is_damaged);
+            let has_failure = record.backup_failure.is_some() || record.health.maintenance_failure.is_some();
+            let is_failing = u8::from(has_failure || is_damaged);
             rows.push((
                 claim,
                 [Some(backed_up as f64), Some(is_failing.into()), used.map(|used| used.bytes as f64)],

@@ -6,15 +6,22 @@
 mod backup;
 mod cluster_snapshots;
 mod deleted_reports;
+mod environment;
 mod job;
 mod leftovers;
+mod maintenance;
 mod metrics;
 mod plan;
 mod pods;
 mod record;
 mod relocate;
+mod restore;
 mod session;
 mod slots;
+mod state;
+mod take_over;
+mod target;
+mod turns;
 mod undelete;
 
 use std::sync::Arc;
@@ -28,6 +35,7 @@ use api_client::informer::{Change, Informer, Selection};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::cron::Schedule;
+use futures::future::OptionFuture;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pod_rules::local_path::{NODE, has_movable_data};
 use pod_rules::node_status::is_ready;
@@ -40,11 +48,12 @@ use small_code::SpawnBoxed as _;
 use transport::retry::Backoff;
 
 use self::cluster_snapshots::ClusterSnapshots;
-use self::job::{Environment, Job};
+use self::environment::Environment;
+use self::job::Job;
 use self::plan::Task;
-use self::slots::{Slots, Stop};
+use self::slots::{Chore, Slots, Stop};
 use self::undelete::Creation;
-use crate::repository;
+use crate::repository::{self, Repositories};
 use crate::restic::{ResticSources, Side};
 
 /// Also the name of its Lease.
@@ -62,7 +71,8 @@ const KEY_RETRY: Backoff = Backoff::from_millis(1000, 60_000);
 pub struct BackupSettings {
     pub(crate) location: Location,
     pub(crate) schedule: Schedule,
-    /// restic's `--keep-PERIOD=COUNT`.
+    pub(crate) check_schedule: Schedule,
+    /// How many backups are kept for each kind of period.
     pub(crate) retention: Vec<(&'static str, u16)>,
 }
 
@@ -77,6 +87,8 @@ pub struct Config {
     pub server: String,
     /// Saves the cluster, with the backups' key, in the repository. `None` while an upgraded server has no passphrase.
     pub snapshots: Option<::backup::RepositorySnapshots>,
+    /// `None` until the store is open.
+    pub writer: Option<::backup::RepositoryWriter>,
 }
 
 struct Controller {
@@ -96,14 +108,24 @@ pub async fn run(context: Context, config: Config) {
 
     let queue = WorkQueue::with_max_backoff(Duration::from_secs(30));
     let events = Recorder::new(&context, NAME, None);
+    let repositories = config.backups.as_ref().zip(config.writer.clone()).map(|(settings, writer)| {
+        let (location, server) = (settings.location.clone(), config.server.clone());
+        Arc::new(Repositories::new(&context, location, writer, server, config.restic.clone()))
+    });
+    let cluster_snapshots = repositories
+        .clone()
+        .and_then(|repositories| ClusterSnapshots::new(&context, &config, repositories, &events));
     let environment = Arc::new(Environment {
         context: context.clone(),
-        cluster_snapshots: ClusterSnapshots::new(&context, &config, &events),
+        repositories,
+        cluster_snapshots,
         config,
         volumes,
         nodes,
         events,
         outdated_requests: Default::default(),
+        unlisted: Default::default(),
+        repository_full: Default::default(),
     });
     let controller = Arc::new(Controller { environment, claims, slots: Slots::new(queue.clone()) });
     controller.register_handlers(&queue);
@@ -115,6 +137,13 @@ pub async fn run(context: Context, config: Config) {
         tokio::join!(controller.claims.synced(), volumes.synced(), nodes.synced());
 
         controller.note_outdated_requests();
+        let has_backups = controller.environment.repositories.is_some();
+        if has_backups {
+            let names = volumes.list().into_iter().filter_map(|volume| volume.metadata.name.clone());
+            controller.environment.unlisted.lock().extend(names);
+            // The first listings need it. If this fails, `ensure_key` reports that.
+            repository::create_key(&context).await.ok();
+        }
 
         let reconciler = controller.clone();
         controller::run(tasks, shutdown.clone(), "volume-data", queue, WORKERS, move |key: ObjectKey| {
@@ -129,12 +158,13 @@ pub async fn run(context: Context, config: Config) {
             }
         });
         let keep_key_and_snapshots = async {
-            if controller.environment.config.backups.is_some() {
-                ensure_key(&context).await;
+            if !has_backups {
+                return;
             }
-            if let Some(snapshots) = &controller.environment.cluster_snapshots {
-                snapshots.follow_schedule().await;
-            }
+            ensure_key(&context).await;
+            let snapshots =
+                controller.environment.cluster_snapshots.as_ref().map(ClusterSnapshots::follow_schedule);
+            tokio::join!(OptionFuture::from(snapshots), take_over::run(&controller.environment));
         };
         tokio::join!(keep_key_and_snapshots, deleted_reports::run(&context, nodes));
     };
@@ -222,16 +252,7 @@ impl Controller {
         let view = self.environment.view(&volume, &record, claim.as_deref());
         let request = view.new_request();
         let mut activity = running.clone().flatten();
-        match &request {
-            Some(Request { action: Action::Cancel, .. }) => self.slots.stop(&key.name, Stop::Cancelled),
-            Some(Request { action: Action::Restore | Action::Move, .. }) => {
-                self.slots.stop(&key.name, Stop::GivingWay)
-            }
-            None if claim.is_none() => self.slots.stop(&key.name, Stop::Cancelled),
-            _ => {}
-        }
-
-        let task = if running.is_none() { view.next_task(self.slots.may_clean(&key.name)) } else { None };
+        let task = if running.is_none() { view.next_task(self.slots.chores(&key.name)) } else { None };
         let is_busy = running.is_some() || task.is_some();
         if let Some(task) = task {
             activity = task.waiting();
@@ -243,19 +264,38 @@ impl Controller {
             );
         }
 
+        // After the start, since that may have resumed what is cancelled.
+        match request.as_ref().map(|request| request.action) {
+            Some(Action::Cancel) => {
+                self.slots.stop(&key.name, Stop::Cancelled, |task| task.order().is_some())
+            }
+            Some(action) if claim.as_deref().is_some_and(volumes::is_bound) => {
+                self.slots.stop(&key.name, Stop::GivingWay, |task| task.gives_way_to(action));
+            }
+            None if claim.is_none() => self.slots.stop(&key.name, Stop::Cancelled, |_| true),
+            _ => {}
+        }
+
         if let Some(claim) = claim.as_deref().filter(|claim| volumes::is_bound(claim)) {
             let is_pending = request.is_some_and(|request| request.action != Action::Cancel);
             self.report(claim, &view.status(activity), is_pending).await?;
         }
 
-        let until_due =
-            view.backup_due().map(|due| Duration::try_from(view.now.duration_until(due)).unwrap_or_default());
-        Ok(match until_due {
-            _ if is_busy => Next::After(BUSY_INTERVAL),
-            _ if view.has_cleaning() => Next::After(slots::CLEAN_INTERVAL),
-            Some(wait) => Next::After(wait.clamp(Duration::from_secs(1), CLOCK_INTERVAL)),
-            None => Next::Done,
-        })
+        if is_busy {
+            return Ok(Next::After(BUSY_INTERVAL));
+        }
+        if view.has_cleaning() {
+            return Ok(Next::After(Chore::Clean.interval()));
+        }
+        if !view.may_have_backups() {
+            return Ok(Next::Done);
+        }
+
+        // What is overdue here is a chore that is postponed.
+        let dues = [view.backup_due(), view.maintenance_due()].into_iter().flatten();
+        let waits = dues.filter_map(|due| Duration::try_from(view.now.duration_until(due)).ok());
+        let listing = Chore::List { has_failed: record.health.listing_failure.is_some() }.interval();
+        Ok(Next::After(waits.fold(listing, Duration::min).clamp(Duration::from_secs(1), CLOCK_INTERVAL)))
     }
 
     /// Deals with the request of a PVC that has no local-path volume.
@@ -291,7 +331,7 @@ impl Controller {
                 Creation::Refused(refusal) => refusal,
             }
         } else if is_for_new_volume {
-            match relocate::create_volume(&self.environment, &claim, &request).await? {
+            match target::create_volume(&self.environment, &claim, &request).await? {
                 Ok(()) => return Ok(Next::Done),
                 Err(refusal) => refusal,
             }

@@ -12,15 +12,22 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use pod_rules::local_path::NODE;
 use pod_rules::node_status::is_ready;
-use pod_rules::volume_record::{Fate, Leftover, Operation, Place, Record, Sibling};
+use pod_rules::volume_record::{Fate, Leftover, Phase, Record};
 use pod_rules::volume_status::{
     self, Action, Activity, BACKUP, Backup, MAX_PAUSE, Protection, REQUEST, Request, Status,
 };
 use pod_rules::volume_usage::used_bytes;
 use pod_rules::volumes::{self, annotation};
 
+use super::state::is_held;
+use super::turns::Queue;
+
 /// The delay after a failed backup, unless the next one is due earlier.
 const RETRY_DELAY: SignedDuration = SignedDuration::from_mins(15);
+/// The operation itself may be what ends the server or the agent.
+const MAX_RESUMPTIONS: u32 = 5;
+/// However often the repository is full, a volume's backups are pruned for others only this often.
+const MIN_PRUNING_INTERVAL: SignedDuration = SignedDuration::from_hours(1);
 const MAX_INHERITED_AGE: SignedDuration = SignedDuration::from_mins(1);
 const DEFAULT_MAX_PAUSE: Duration = Duration::from_secs(30);
 const MAX_PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_mins(10);
@@ -28,22 +35,84 @@ const MAX_PAUSES: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=
 /// What a job does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// The record has an operation that no job is running. A backup that has reached the repository is completed instead.
+    /// The record has an operation that no job is running, and that cannot go on.
     Undo,
+    /// It has one that can.
+    Resume {
+        request: String,
+        action: Action,
+    },
     Request(Request),
     ScheduledBackup,
     Clean,
-    /// The volume is new, but its PVC's name may have backups.
-    SearchBackups,
+    List,
+    Maintain,
+}
+
+/// The chores that may run now.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Chores {
+    pub clean: bool,
+    pub list: bool,
+    pub maintain: bool,
+}
+
+impl Chores {
+    /// Allows only the one that the task is, if any.
+    pub fn of(task: &Task) -> Chores {
+        Chores { clean: *task == Task::Clean, list: *task == Task::List, maintain: *task == Task::Maintain }
+    }
 }
 
 impl Task {
+    /// The ID of its request, which is empty if it is scheduled, and its action. `None` if it only keeps the record true.
+    pub fn order(&self) -> Option<(&str, Action)> {
+        match self {
+            Task::Request(Request { id: request, action, .. }) | Task::Resume { request, action } => {
+                Some((request, *action))
+            }
+            Task::ScheduledBackup => Some(("", Action::Backup)),
+            Task::Maintain => Some(("", Action::Check)),
+            Task::Undo | Task::Clean | Task::List => None,
+        }
+    }
+
+    pub fn queue(&self) -> Queue {
+        match (self, self.order()) {
+            (Task::List, _) => Queue::Listings,
+            (_, None) => Queue::Repairs,
+            (_, Some(("", Action::Check))) => Queue::Maintenance,
+            (_, Some(("", _))) => Queue::ScheduledBackups,
+            (_, Some(_)) => Queue::Requests,
+        }
+    }
+
+    /// Whether it is stopped for a request, and runs again afterwards.
+    pub fn gives_way_to(&self, action: Action) -> bool {
+        match self.queue() {
+            Queue::Listings | Queue::Maintenance => true,
+            Queue::ScheduledBackups => matches!(action, Action::Restore | Action::Move),
+            Queue::Requests | Queue::Repairs => false,
+        }
+    }
+
     /// What the PVC shows until the job has begun.
     pub fn waiting(&self) -> Option<Activity> {
-        let Task::Request(request) = self else { return None };
-        let step = "waiting for its turn".to_owned();
-        Some(Activity { request: request.id.clone(), action: request.action, step, holds_pods: false })
+        let (request, action) = self.order().filter(|(request, _)| !request.is_empty())?;
+        Some(Activity {
+            request: request.to_owned(),
+            action,
+            step: "waiting for its turn".to_owned(),
+            holds_pods: false,
+        })
     }
+}
+
+/// Whether an operation that no job is running can go on. One that has stopped pods is undone, so that they start again.
+pub fn is_resumable(record: &Record) -> bool {
+    let resumption = record.operation.as_ref().and_then(|operation| operation.resumption.as_ref());
+    matches!(record.phase(), Phase::BackingUp | Phase::Copying)
+        && resumption.is_some_and(|resumption| resumption.count < MAX_RESUMPTIONS)
 }
 
 pub fn claim_key(volume: &PersistentVolume) -> Option<ObjectKey> {
@@ -60,8 +129,8 @@ pub fn is_claim_of(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> 
 /// Whether a request that the controller finds at its start is too old to carry out. It may have come back with a snapshot of the cluster,
 /// and have been carried out before.
 pub fn is_outdated(request: &Request, now: Timestamp) -> bool {
-    // Neither replaces any files.
-    !matches!(request.action, Action::Backup | Action::Undelete)
+    // None of these replaces any files.
+    !matches!(request.action, Action::Backup | Action::Check | Action::Undelete)
         && request.time.is_none_or(|time| now.duration_since(time).abs() > MAX_INHERITED_AGE)
 }
 
@@ -84,11 +153,6 @@ pub fn satisfies_schedule(backup: &Backup, schedule: &Schedule, now: Timestamp) 
     !backup.is_of_earlier_volume && backup.time <= now && next.is_some_and(|next| next.timestamp() > now)
 }
 
-/// The volume's own newest backup, if it is later than `previous`. `backups` has the oldest first.
-pub fn backup_after(backups: &[Backup], previous: Timestamp) -> Option<&Backup> {
-    backups.last().filter(|backup| !backup.is_of_earlier_volume && backup.time > previous)
-}
-
 /// A volume, and what concerns it.
 pub struct View<'a> {
     pub volume: &'a PersistentVolume,
@@ -99,6 +163,11 @@ pub struct View<'a> {
     pub nodes: Vec<Arc<Node>>,
     /// `None` without a repository.
     pub schedule: Option<&'a Schedule>,
+    pub check_schedule: Option<&'a Schedule>,
+    /// Whether this process has tried to list its backups. The record may be that of a snapshot, and lack later ones.
+    pub is_listed: bool,
+    /// When the repository last refused a write.
+    pub repository_full: Option<Timestamp>,
     pub now: Timestamp,
 }
 
@@ -120,9 +189,12 @@ impl View<'_> {
     }
 
     /// What to start while the volume has no job.
-    pub fn next_task(&self, may_clean: bool) -> Option<Task> {
-        if self.record.operation.is_some() {
-            return Some(Task::Undo);
+    pub fn next_task(&self, chores: Chores) -> Option<Task> {
+        if let Some(operation) = &self.record.operation {
+            if !is_resumable(self.record) || self.claim.is_none() {
+                return Some(Task::Undo);
+            }
+            return Some(Task::Resume { request: operation.request.clone(), action: operation.action });
         }
         // The PVC of a new volume cannot show an outcome before it is bound.
         if let Some(request) = self.new_request()
@@ -131,16 +203,48 @@ impl View<'_> {
         {
             return Some(Task::Request(request));
         }
-        if may_clean && self.has_cleaning() {
+        if chores.clean && self.has_cleaning() {
             return Some(Task::Clean);
         }
-        if self.backup_due().is_some_and(|due| due <= self.now) {
-            return Some(Task::ScheduledBackup);
+        if chores.list && self.may_have_backups() {
+            return Some(Task::List);
         }
 
-        let may_have_backups = self.schedule.is_some() && self.claim.is_some_and(volumes::is_bound);
-        (may_have_backups && self.record.backups.is_empty() && !self.record.has_searched)
-            .then_some(Task::SearchBackups)
+        let is_due = |time: Option<Timestamp>| time.is_some_and(|time| time <= self.now);
+        let backup = is_due(self.backup_due()).then_some(Task::ScheduledBackup);
+        let maintenance = (chores.maintain && is_due(self.maintenance_due())).then_some(Task::Maintain);
+        // Backups that take longer than their interval must not keep the maintenance from running.
+        if self.maintenance_due() < self.backup_due() {
+            maintenance.or(backup)
+        } else {
+            backup.or(maintenance)
+        }
+    }
+
+    /// Even an excluded PVC has manual ones, and those of an earlier PVC of its name.
+    pub fn may_have_backups(&self) -> bool {
+        self.schedule.is_some() && self.claim.is_some_and(volumes::is_bound)
+    }
+
+    /// When the backups are next checked and pruned.
+    pub fn maintenance_due(&self) -> Option<Timestamp> {
+        // A failed backup may have left data.
+        let has_data = !self.record.backups.is_empty() || self.record.backup_failure.is_some();
+        if !self.may_have_backups() || !has_data {
+            return None;
+        }
+
+        let last = self.record.health.maintained.or(self.created())?;
+        let scheduled = self.next_time(self.check_schedule?, last)?;
+        match self.repository_full.filter(|full| *full > last) {
+            Some(full) if self.record.health.maintained.is_none() => Some(full.min(scheduled)),
+            Some(_) => Some(scheduled.min(last + MIN_PRUNING_INTERVAL)),
+            None => Some(scheduled),
+        }
+    }
+
+    fn created(&self) -> Option<Timestamp> {
+        self.volume.metadata.creation_timestamp.as_ref().map(|time| time.0)
     }
 
     fn protection(&self) -> Protection {
@@ -153,10 +257,10 @@ impl View<'_> {
         }
     }
 
-    fn scheduled_after(&self, time: Timestamp) -> Option<Timestamp> {
+    fn next_time(&self, schedule: &Schedule, time: Timestamp) -> Option<Timestamp> {
         // A time from a clock that was ahead must not put backups off.
         let time = if time > self.now + SignedDuration::from_hours(1) { Timestamp::UNIX_EPOCH } else { time };
-        Some(self.schedule?.next(&time.to_zoned(TimeZone::UTC))?.timestamp())
+        Some(schedule.next(&time.to_zoned(TimeZone::UTC))?.timestamp())
     }
 
     /// When the schedule wants the next backup, whatever has failed since.
@@ -164,8 +268,18 @@ impl View<'_> {
         if self.protection() != Protection::Scheduled {
             return None;
         }
-        let created = self.volume.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        self.scheduled_after(self.record.backed_up.or(created)?)
+        let scheduled = self.next_time(self.schedule?, self.record.backed_up.or(self.created())?)?;
+
+        // The volume has no backup of its present files any more.
+        let is_damaged = self
+            .record
+            .backups
+            .last()
+            .is_some_and(|backup| backup.is_damaged && !backup.is_of_earlier_volume);
+        match &self.record.health.damage {
+            Some(damage) if is_damaged => Some(scheduled.min(damage.time)),
+            _ => Some(scheduled),
+        }
     }
 
     /// When the next attempt is due.
@@ -175,7 +289,7 @@ impl View<'_> {
         else {
             return Some(wanted);
         };
-        Some(self.scheduled_after(failure.time)?.min(failure.time + RETRY_DELAY))
+        Some(self.next_time(self.schedule?, failure.time)?.min(failure.time + RETRY_DELAY))
     }
 
     /// Whether the PV is being deleted, and will take all of its files with it.
@@ -230,44 +344,14 @@ impl View<'_> {
             protection: self.protection(),
             backup_due: self.backup_wanted(),
             backups: self.record.backups.clone(),
+            is_unlisted: self.may_have_backups() && !(self.is_listed && self.record.has_searched),
             backup_failure: self.record.backup_failure.clone(),
+            health: self.record.health.clone(),
             activity: running.or(recorded).map(|activity| Activity { holds_pods, ..activity }),
             outcome: self.record.outcome.clone(),
             kept: kept.map(|leftover| format!("{}:{}", leftover.place.node, leftover.place.path)).collect(),
         }
     }
-}
-
-/// The value of `kubernetes.io/hostname` that a held PV asks for. No host name has an underscore.
-pub const NO_NODE: &str = "none_while_its_data_is_copied";
-
-fn is_held(volume: &PersistentVolume) -> bool {
-    volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref())
-        == Some(&super::record::affinity_to(NO_NODE))
-}
-
-/// The directories that an operation may have left, if it ends without moving the PV from `current`.
-pub fn leftovers_of(operation: &Operation, volume: &str, current: &Place) -> Vec<Leftover> {
-    let Some(target) = &operation.target else { return Vec::new() };
-    let beside = |kind: Sibling, fate| Leftover {
-        place: Place { node: target.node.clone(), path: kind.path(&target.path, volume, &operation.id) },
-        operation: operation.id.clone(),
-        fate,
-    };
-
-    let mut leftovers = vec![beside(Sibling::Incoming, Fate::Remove)];
-    if operation.is_switching {
-        // Nothing with another name is removed. In a cluster that was restored from a snapshot, it may be the only copy.
-        leftovers.push(beside(Sibling::Replaced, Fate::SetAside));
-        if target != current {
-            leftovers.push(Leftover {
-                place: target.clone(),
-                operation: format!("{}-undone", operation.id),
-                fate: Fate::SetAside,
-            });
-        }
-    }
-    leftovers
 }
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The controller's end of a session with a node. The node reaches only what the current order needs.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -23,8 +22,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use transport::stream::Stream;
 
+use crate::progress::Progress;
 use crate::protocol::{
-    self, MAX_MESSAGE_BYTES, NEXT, Order, PASS, Reply, Step, describe_error, read_body, respond, streamed,
+    self, MAX_MESSAGE_BYTES, NEXT, Order, PASS, Reply, Step, TOTAL, describe_error, read_body, respond,
+    streamed,
 };
 use crate::repository::Gateway;
 
@@ -38,12 +39,17 @@ enum Grant {
     #[default]
     Nothing,
     Repository(Arc<Gateway>),
-    /// With the counter of the bytes.
-    PassSink(mpsc::Sender<Bytes>, Arc<AtomicU64>),
+    PassSink(mpsc::Sender<Bytes>),
     PassSource(mpsc::Receiver<Bytes>),
 }
 
+/// A session has ended before its order was carried out, as it does when the node or its agent restarts.
+#[derive(Debug, thiserror::Error)]
+#[error("lost the connection to node {0}")]
+pub struct ConnectionLost(String);
+
 struct Shared {
+    progress: Arc<Progress>,
     grant: Mutex<Grant>,
     replies: mpsc::Sender<Reply>,
     orders: tokio::sync::Mutex<mpsc::Receiver<Vec<u8>>>,
@@ -64,7 +70,13 @@ pub struct Session {
 }
 
 impl Session {
-    pub async fn open(client: &kube::Client, node: &str, volume: &str, operation: &str) -> Result<Session> {
+    pub async fn open(
+        client: &kube::Client,
+        node: &str,
+        volume: &str,
+        operation: &str,
+        progress: Arc<Progress>,
+    ) -> Result<Session> {
         let stream = tokio::time::timeout(OPEN_TIMEOUT, connect(client, node)).await;
         let stream = stream
             .map_err(|_| anyhow!("timed out"))
@@ -74,6 +86,7 @@ impl Session {
         let (orders, queued_orders) = mpsc::channel(1);
         let (queued_replies, replies) = mpsc::channel(1);
         let shared = Arc::new(Shared {
+            progress,
             grant: Mutex::default(),
             replies: queued_replies,
             orders: queued_orders.into(),
@@ -128,13 +141,9 @@ impl Session {
     }
 
     /// Has this node send a pass to `target`. Returns the replies of both.
-    pub async fn send_pass(
-        &mut self,
-        target: &mut Session,
-        progress: Arc<AtomicU64>,
-    ) -> Result<(Reply, Reply)> {
+    pub async fn send_pass(&mut self, target: &mut Session) -> Result<(Reply, Reply)> {
         let (sink, source) = mpsc::channel(QUEUED_PIECES);
-        let sending = self.call_with(Step::Send, Grant::PassSink(sink, progress));
+        let sending = self.call_with(Step::Send, Grant::PassSink(sink));
         let receiving = target.call_with(Step::Receive, Grant::PassSource(source));
 
         // The failure of one makes the other fail too, and either may be the cause.
@@ -160,7 +169,7 @@ impl Session {
         let reply = self.closed.run_until_cancelled(exchange).await.flatten();
         *self.shared.grant.lock() = Grant::Nothing;
 
-        let mut reply = reply.with_context(|| format!("lost the connection to node {}", self.node))?;
+        let mut reply = reply.ok_or_else(|| ConnectionLost(self.node.clone()))?;
         match reply.error.take() {
             Some(error) => bail!("on node {}: {error}", self.node),
             None => Ok(reply),
@@ -198,10 +207,12 @@ impl Shared {
     async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<Body> {
         let response = if request.uri().path() == NEXT {
             self.exchange(request.into_body()).await
+        } else if request.uri().path() == TOTAL {
+            self.note_total(request.into_body()).await
         } else {
             match self.take_grant(request.uri().path() == PASS) {
                 Grant::Repository(gateway) => Ok(gateway.handle(request).await),
-                Grant::PassSink(sink, progress) => relay_pass(request.into_body(), sink, &progress).await,
+                Grant::PassSink(sink) => relay_pass(request.into_body(), sink, &self.progress).await,
                 Grant::PassSource(source) => Ok(Response::new(streamed(source))),
                 Grant::Nothing => Ok(respond(StatusCode::FORBIDDEN, "")),
             }
@@ -219,6 +230,11 @@ impl Shared {
         }
     }
 
+    async fn note_total(&self, body: Incoming) -> Result<Response<Body>> {
+        self.progress.set_total(serde_json::from_slice(&read_body(body, MAX_MESSAGE_BYTES).await?)?);
+        Ok(respond(StatusCode::OK, ""))
+    }
+
     async fn exchange(&self, body: Incoming) -> Result<Response<Body>> {
         if let Some(reply) = serde_json::from_slice(&read_body(body, MAX_MESSAGE_BYTES).await?)? {
             self.replies.send(reply).await?;
@@ -231,11 +247,11 @@ impl Shared {
 async fn relay_pass(
     mut body: Incoming,
     sink: mpsc::Sender<Bytes>,
-    progress: &AtomicU64,
+    progress: &Progress,
 ) -> Result<Response<Body>> {
     while let Some(frame) = body.frame().await {
         let piece = frame?.into_data().unwrap_or_default();
-        progress.fetch_add(piece.len() as u64, Ordering::Relaxed);
+        progress.add(piece.len() as u64);
         // The target stops reading at the end of the pass, which may come before the empty frame that ends this body.
         if !piece.is_empty() {
             sink.send(piece).await?;

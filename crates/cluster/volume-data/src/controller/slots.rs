@@ -2,48 +2,72 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api_client::ObjectKey;
 use api_client::workqueue::WorkQueue;
 use offload::Mutex;
-use pod_rules::volume_status::{Action, Activity};
+use pod_rules::volume_status::Activity;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::plan::Task;
-use crate::protocol::describe_bytes;
+use super::plan::{Chores, Task};
+use super::turns::{self, Peer};
+use crate::progress::Progress;
 
-/// One team can take only a part of the slots for requests.
-const MAX_REQUESTS: usize = 4;
-const MAX_REQUESTS_PER_NAMESPACE: usize = 2;
-/// And a node has only one of them at a time.
-const MAX_SCHEDULED: usize = 2;
-const MAX_REPAIRS: usize = 8;
-/// The delay after a job that has not cleaned up everything.
-pub const CLEAN_INTERVAL: Duration = Duration::from_secs(15);
 /// A report of progress is a write of the PVC, which causes a reconcile.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const SCHEDULED_PROGRESS_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Why a job ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Stop {
     #[error("cancelled")]
     Cancelled,
-    /// Only a scheduled backup does. It is no failure.
-    #[error("stopped for a restore or a move")]
+    /// Only a job that nobody has asked for does. It is no failure.
+    #[error("stopped for a request")]
     GivingWay,
+    /// Not a failure either.
+    #[error("it was running when the snapshot was taken from which this cluster is restored")]
+    Inherited,
+}
+
+/// Work that nothing in the record keeps from being repeated at once.
+#[derive(Clone, Copy)]
+pub enum Chore {
+    Clean,
+    List { has_failed: bool },
+    Maintain,
+}
+
+impl Chore {
+    pub fn interval(self) -> Duration {
+        match self {
+            Chore::Clean => Duration::from_secs(15),
+            Chore::List { has_failed: true } => Duration::from_mins(1),
+            Chore::List { has_failed: false } => Duration::from_mins(10),
+            Chore::Maintain => Duration::from_mins(15),
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Chore::Clean => "clean",
+            Chore::List { .. } => "list",
+            Chore::Maintain => "maintain",
+        }
+    }
 }
 
 struct Running {
     task: Task,
     namespace: String,
     node: String,
+    started: Instant,
     step: &'static str,
-    progress: Arc<AtomicU64>,
+    progress: Arc<Progress>,
     /// The progress that the PVC shows, and since when.
-    shown: (u64, Instant),
+    shown: (Option<String>, Instant),
     stop: watch::Sender<Option<Stop>>,
 }
 
@@ -51,7 +75,8 @@ struct Running {
 struct State {
     /// By PV.
     running: BTreeMap<String, Running>,
-    last_cleaned: BTreeMap<String, Instant>,
+    /// By PV and chore, until when.
+    postponed: BTreeMap<(String, &'static str), Instant>,
 }
 
 pub struct Slots {
@@ -63,8 +88,7 @@ pub struct Slots {
 pub struct Slot {
     slots: Arc<Slots>,
     volume: String,
-    /// The bytes that the current step has transferred.
-    pub progress: Arc<AtomicU64>,
+    pub progress: Arc<Progress>,
     stop: watch::Receiver<Option<Stop>>,
 }
 
@@ -75,36 +99,29 @@ impl Slots {
 
     pub fn take(self: &Arc<Self>, volume: &str, namespace: &str, node: &str, task: &Task) -> Option<Slot> {
         let mut state = self.state.lock();
-        let peers = || {
-            state
-                .running
-                .values()
-                .filter(|other| std::mem::discriminant(&other.task) == std::mem::discriminant(task))
-        };
-        let has_turn = match task {
-            Task::Request(_) => {
-                peers().count() < MAX_REQUESTS
-                    && peers().filter(|other| other.namespace == namespace).count()
-                        < MAX_REQUESTS_PER_NAMESPACE
-            }
-            Task::ScheduledBackup => {
-                peers().count() < MAX_SCHEDULED && peers().all(|other| other.node != node)
-            }
-            Task::Undo | Task::Clean | Task::SearchBackups => peers().count() < MAX_REPAIRS,
-        };
+        let peers =
+            state.running.values().filter(|other| other.task.queue() == task.queue()).map(|other| Peer {
+                has_same_namespace: other.namespace == namespace,
+                has_same_node: other.node == node,
+                age: other.started.elapsed(),
+            });
+        // An interrupted job has had its turn.
+        let has_turn =
+            matches!(task, Task::Resume { .. }) || turns::has_turn(task.queue(), &Vec::from_iter(peers));
         if !has_turn || state.running.contains_key(volume) {
             return None;
         }
 
         let (stop, stopped) = watch::channel(None);
-        let progress = Arc::<AtomicU64>::default();
+        let progress = Arc::<Progress>::default();
         let running = Running {
             task: task.clone(),
             namespace: namespace.to_owned(),
             node: node.to_owned(),
+            started: Instant::now(),
             step: "starting",
             progress: progress.clone(),
-            shown: (0, Instant::now()),
+            shown: (None, Instant::now()),
             stop,
         };
         state.running.insert(volume.to_owned(), running);
@@ -115,50 +132,65 @@ impl Slots {
     pub fn activity(&self, volume: &str) -> Option<Option<Activity>> {
         let mut state = self.state.lock();
         let running = state.running.get_mut(volume)?;
-        let (request, action) = match &running.task {
-            Task::Request(request) => (request.id.clone(), request.action),
-            Task::ScheduledBackup => (String::new(), Action::Backup),
-            Task::Undo | Task::Clean | Task::SearchBackups => return Some(None),
-        };
+        let Some((request, action)) = running.task.order() else { return Some(None) };
 
-        // Nobody waits for a scheduled backup.
-        if running.shown.1.elapsed() >= PROGRESS_INTERVAL && !request.is_empty() {
-            running.shown = (running.progress.load(Ordering::Relaxed), Instant::now());
+        // Nobody waits for a scheduled job.
+        let interval = if request.is_empty() { SCHEDULED_PROGRESS_INTERVAL } else { PROGRESS_INTERVAL };
+        if running.shown.1.elapsed() >= interval {
+            running.shown = (running.progress.describe(), Instant::now());
         }
-        let step = match running.shown.0 {
-            0 => running.step.to_owned(),
-            bytes => format!("{}: {} so far", running.step, describe_bytes(bytes)),
+        let step = match &running.shown.0 {
+            None => running.step.to_owned(),
+            Some(progress) => format!("{}: {progress}", running.step),
         };
-        Some(Some(Activity { request, action, step, holds_pods: false }))
+        Some(Some(Activity { request: request.to_owned(), action, step, holds_pods: false }))
     }
 
-    pub fn stop(&self, volume: &str, reason: Stop) {
+    /// Stops the volume's job, if `applies` to its task.
+    pub fn stop(&self, volume: &str, reason: Stop, applies: impl FnOnce(&Task) -> bool) {
         if let Some(running) = self.state.lock().running.get(volume)
-            && (reason == Stop::Cancelled || running.task == Task::ScheduledBackup)
+            && applies(&running.task)
         {
             running.stop.send_replace(Some(reason));
         }
     }
 
-    pub fn may_clean(&self, volume: &str) -> bool {
-        self.state.lock().last_cleaned.get(volume).is_none_or(|time| time.elapsed() >= CLEAN_INTERVAL)
+    /// Those that are not postponed.
+    pub fn chores(&self, volume: &str) -> Chores {
+        let state = self.state.lock();
+        let is_allowed = |chore: Chore| {
+            state
+                .postponed
+                .get(&(volume.to_owned(), chore.name()))
+                .is_none_or(|until| *until <= Instant::now())
+        };
+        Chores {
+            clean: is_allowed(Chore::Clean),
+            list: is_allowed(Chore::List { has_failed: false }),
+            maintain: is_allowed(Chore::Maintain),
+        }
     }
 }
 
 impl Slot {
     pub fn set_step(&self, step: &'static str) {
-        self.progress.store(0, Ordering::Relaxed);
+        self.progress.reset();
         if let Some(running) = self.slots.state.lock().running.get_mut(&self.volume) {
-            (running.step, running.shown) = (step, (0, Instant::now()));
+            (running.step, running.shown) = (step, (None, Instant::now()));
         }
         self.slots.queue.add(ObjectKey::new("", &self.volume));
     }
 
-    /// Delays the next attempt to clean up.
-    pub fn cleaning_failed(&self) {
-        let last_cleaned = &mut self.slots.state.lock().last_cleaned;
-        last_cleaned.retain(|_, time| time.elapsed() < CLEAN_INTERVAL);
-        last_cleaned.insert(self.volume.clone(), Instant::now());
+    /// Keeps a chore from running again for its interval.
+    pub fn postpone(&self, chore: Chore) {
+        let now = Instant::now();
+        let postponed = &mut self.slots.state.lock().postponed;
+        postponed.retain(|_, until| *until > now);
+        postponed.insert((self.volume.clone(), chore.name()), now + chore.interval());
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.stop.borrow().is_some()
     }
 
     pub async fn stopped(&self) -> Stop {

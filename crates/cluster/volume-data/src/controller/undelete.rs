@@ -17,13 +17,14 @@ use pod_rules::deleted_volumes::{DeletedVolume, describe_old_release, erases_at_
 use pod_rules::local_path::{self, SIZE_ENFORCED, directory_name};
 use pod_rules::path_pattern::{self, PATTERN_PATH};
 use pod_rules::volume_record::{Operation, Owner, Place, RECORD, Record, SmallerRequest};
-use pod_rules::volume_status::{Action, Outcome, Request, restored_volume_name};
+use pod_rules::volume_status::{Action, Request, restored_volume_name};
 use pod_rules::volumes;
 
-use super::job::{Environment, Job, Objects};
-use super::record::{self, HOSTNAME, own_operation};
+use super::environment::Environment;
+use super::job::{Job, Objects};
 use super::session::Session;
-use super::{plan, relocate};
+use super::state::{HOSTNAME, LocalVolume, set_place};
+use super::{plan, record};
 use crate::protocol::{Found, Step, describe_error};
 
 /// How long a PVC waits for the end of the PV whose name it is to get.
@@ -82,8 +83,8 @@ pub async fn record_owner(
     // An expansion raises the request first. So the PVC must be read after the PV, or its request would only seem smaller.
     owner.smaller_request = SmallerRequest::of(&current, volume);
 
-    let change = |_: &mut PersistentVolume, record: &mut Record| {
-        record.owner = Some(owner.clone());
+    let change = |volume: &mut LocalVolume| {
+        volume.set_owner(owner.clone());
         Ok(())
     };
     record::update(client, &ObjectKey::of(volume).name, &change).await.map(|_| true)
@@ -109,7 +110,7 @@ async fn find(
     environment.ready_node(node)?;
 
     let search = async {
-        let mut session = Session::open(client, node, volume, "").await?;
+        let mut session = Session::open(client, node, volume, "", Default::default()).await?;
         session.call(Step::FindDeleted { id: request.deleted.clone() }).await
     };
     let reply = tokio::time::timeout(SEARCH_TIMEOUT, search)
@@ -226,7 +227,7 @@ fn plan_undeleted_volume(
         Place { node: node.metadata.name.clone().unwrap_or_default(), path: format!("{base}/{relative}") };
     let hostname =
         node.metadata.labels.as_ref().and_then(|labels| labels.get(HOSTNAME)).unwrap_or(&place.node);
-    relocate::set_place(&mut volume, &place, hostname);
+    set_place(&mut volume, &place, hostname);
 
     let mut record = Record::default();
     record.owner = Some(Owner { smaller_request: SmallerRequest::of(claim, &volume), ..owner });
@@ -257,14 +258,7 @@ impl Job {
 
         let message =
             format!("PVC {} has the files of the deleted volume back, on node {node}", self.claim.name);
-        let outcome = Outcome { request: request.id.clone(), succeeded: true, message: message.clone() };
-        self.update(&|_, record| {
-            own_operation(record, &operation.id)?;
-            record.operation = None;
-            record.outcome = Some(outcome.clone());
-            Ok(())
-        })
-        .await?;
+        self.update(&|volume| volume.finish(&operation.id, &message)).await?;
         Ok(message)
     }
 }

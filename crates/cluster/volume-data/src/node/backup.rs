@@ -4,20 +4,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Result, anyhow, bail, ensure};
 use file_tree::{Baseline, Cloner, Survey};
 use host::process::{LinuxRunner, Runner as _};
 use http::Method;
 use offload::Mutex;
-use offload::fs::File;
 use pod_rules::volume_record::Sibling;
 use pod_rules::volume_status::MAX_PAUSE;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{Session, Volume};
-use crate::protocol::{Parent, REPOSITORY, Reply, describe_error};
-use crate::repository::tags;
+use crate::protocol::{BackupOrder, Contents, Label, Parent, REPOSITORY, Reply, describe_error};
+use crate::repository::content_tags;
 use crate::restic::{self, Backend, Restic, Side};
 
 /// Each pass while the pods run leaves less for the next one.
@@ -53,10 +52,13 @@ struct Backup<'a> {
     restic: Restic,
     /// The ID of the newest snapshot, with which restic compares the files.
     parent: Arc<Mutex<Option<String>>>,
+    label: Option<Label>,
+    /// Of the snapshot that was saved last.
+    contents: Mutex<Option<Contents>>,
 }
 
 impl Session {
-    async fn start_restic(
+    pub(super) async fn start_restic(
         &self,
         volume: &Volume,
         password: String,
@@ -78,18 +80,21 @@ impl Session {
             .await
     }
 
-    pub(super) async fn back_up(
-        &self,
-        volume: &Volume,
-        path: PathBuf,
-        password: String,
-        parent: Option<Parent>,
-        max_pause: Duration,
-    ) -> Result<Reply> {
+    pub(super) async fn back_up(&self, volume: &Volume, path: PathBuf, order: BackupOrder) -> Result<Reply> {
+        let BackupOrder { password, parent, max_pause, label } = order;
         let newest = Arc::new(Mutex::new(parent.as_ref().map(|parent| parent.id.clone())));
         let restic = self.start_restic(volume, password, newest.clone()).await?;
         let instant = volume.sibling(Sibling::Instant, &path, "backup");
-        let backup = Backup { session: self, volume, path, max_pause, restic, parent: newest };
+        let backup = Backup {
+            session: self,
+            volume,
+            path,
+            max_pause,
+            restic,
+            parent: newest,
+            label,
+            contents: Mutex::default(),
+        };
 
         let clone = InstantCopy { session: self, path: instant };
         let paused = match backup.clone_volume(&clone.path).await {
@@ -109,35 +114,8 @@ impl Session {
                 backup.save_in_passes().await?
             }
         };
-        Ok(Reply { paused, ..Reply::default() })
-    }
-
-    pub(super) async fn restore(
-        &self,
-        volume: &Volume,
-        incoming: PathBuf,
-        password: String,
-        snapshot: &str,
-        has_holes: bool,
-    ) -> Result<Reply> {
-        let restic = self.start_restic(volume, password, Arc::default()).await?;
-        let mut args = vec!["restore", "--no-lock", "--quiet", "--verify", "--target=."];
-        if has_holes && restic.has_sparse_restore() {
-            args.push("--sparse");
-        }
-        args.extend(["--", snapshot]);
-        restic::run(&restic.command_on(&incoming, true, &args)).await?;
-
-        let needs_holes = has_holes && !restic.has_sparse_restore();
-        self.blocking(move || {
-            if needs_holes {
-                file_tree::punch_holes(&incoming)?;
-            }
-            let restored = File::open(&incoming)?;
-            offload::in_place(|| rustix::fs::syncfs(&restored)).context("cannot sync the restored files")?;
-            Ok(Reply::default())
-        })
-        .await
+        let contents = backup.contents.lock().take();
+        Ok(Reply { paused, contents, ..Reply::default() })
     }
 }
 
@@ -171,10 +149,19 @@ impl Backup<'_> {
 
     /// Returns whether the snapshot has all files.
     async fn save(&self, directory: &Path, survey: &Survey, flags: &[&str]) -> Result<Result<()>> {
-        let tags = format!("--tag={}", tags(&self.volume.name, survey));
-        let parent = self.parent.lock().as_ref().map(|id| format!("--parent={id}"));
-        let mut args = vec!["backup", "--quiet", "--host=skiff", &tags];
-        args.extend(parent.as_deref());
+        self.session.link.report_total(survey.bytes).await?;
+        *self.contents.lock() =
+            Some(Contents { bytes: survey.bytes, has_holes: survey.has_holes, memo: String::new() });
+
+        let mut options = vec![format!("--tag={}", content_tags(&self.volume.name, survey))];
+        // restic would otherwise choose a parent itself, by the clock, and perhaps a damaged one.
+        options.push(self.parent.lock().as_ref().map_or("--force".to_owned(), |id| format!("--parent={id}")));
+        if let Some(Label { tags, time }) = &self.label {
+            options.extend([format!("--tag={tags}"), format!("--time={}", time.strftime("%F %T"))]);
+        }
+
+        let mut args = vec!["backup", "--quiet", "--host=skiff"];
+        args.extend(options.iter().map(String::as_str));
         args.extend(flags);
         if self.restic.has_sparse_restore() {
             args.push("--no-scan");
@@ -285,15 +272,12 @@ impl Backup<'_> {
 
     /// Each clone has new inodes, so restic can go only by sizes and modification times.
     async fn save_clone(&self, clone: &Path, survey: &Survey, parent: Option<Parent>) -> Result<()> {
-        let mut flags = vec!["--ignore-inode"];
         if let Some(parent) = parent {
             let since = parent.time.as_second() - CLONE_LEAD_SECONDS;
             if self.on_volume(move |path| file_tree::has_backdated_changes(path, since)).await? {
-                // restic refuses to read all files if it is given a parent.
                 *self.parent.lock() = None;
-                flags.push("--force");
             }
         }
-        self.save(clone, survey, &flags).await?
+        self.save(clone, survey, &["--ignore-inode"]).await?
     }
 }

@@ -5,6 +5,7 @@
 
 mod backup;
 mod link;
+mod restore;
 mod transfer;
 
 use std::path::{Path, PathBuf};
@@ -123,9 +124,9 @@ impl Session {
         let volume = self.read_volume(volume).await?;
 
         match step {
-            Step::Backup { password, parent, max_pause } => {
+            Step::Backup(order) => {
                 let path = self.source(&volume, &operation, born).await?;
-                self.back_up(&volume, path, password, parent, max_pause).await
+                self.back_up(&volume, path, order).await
             }
             Step::Measure => {
                 let path = self.source(&volume, &operation, born).await?;

@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, Result, anyhow};
-use backup::repository::Store;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _};
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, RANGE};
@@ -19,9 +18,12 @@ use http_body_util::{BodyExt as _, StreamBody};
 use http_connection::Body;
 use hyper::body::{Frame, Incoming};
 use offload::Mutex;
-use serde_json::{Value, json};
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 
+use super::files::{Files, WriteRefused, as_refusal, inventory_term, is_id, path_of};
+use super::locks;
 use crate::protocol::{REPOSITORY, blocking, describe_error, read_body, respond};
 
 /// The limit on a pack or an index. A directory with very many files is one blob, and so makes a large pack.
@@ -69,10 +71,6 @@ enum Target {
     File(Kind, String),
 }
 
-fn is_id(name: &str) -> bool {
-    name.len() == 64 && name.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
-}
-
 fn parse_target(path: &str) -> Option<Target> {
     let (directory, name) = match path.strip_prefix(REPOSITORY)?.strip_prefix('/')? {
         "" => return Some(Target::Root),
@@ -84,8 +82,7 @@ fn parse_target(path: &str) -> Option<Target> {
     match kind {
         _ if name.is_empty() => Some(Target::Listing(kind, directory)),
         _ if !is_id(name) => None,
-        Kind::Data => Some(Target::File(kind, format!("data/{}/{name}", &name[..2]))),
-        _ => Some(Target::File(kind, format!("{directory}/{name}"))),
+        _ => Some(Target::File(kind, path_of(directory, name))),
     }
 }
 
@@ -100,85 +97,98 @@ fn parse_range(header: Option<&HeaderValue>, size: u64) -> Option<Range<u64>> {
 }
 
 pub struct Gateway {
-    store: Arc<Store>,
-    /// The PVC's directory in the store.
-    directory: String,
+    files: Files,
     access: Access,
+    /// The paths of damaged files, which seem not to exist.
+    hidden: BTreeSet<String>,
     data_dir: PathBuf,
     /// By path, oldest first.
     held_snapshots: Mutex<Vec<(String, Bytes)>>,
     own_locks: Mutex<BTreeSet<String>>,
+    /// The paths of the packs, indexes and snapshots that restic has read.
+    read: Mutex<BTreeSet<String>>,
+    /// The sum of the [`inventory_term`] of the new packs and indexes.
+    added: AtomicU64,
     uploads: Semaphore,
     /// The store's first error.
-    failure: watch::Sender<Option<String>>,
-    /// Counts the bytes in both directions.
-    progress: Arc<AtomicU64>,
+    failure: watch::Sender<Option<StoreFailure>>,
+}
+
+#[derive(Clone)]
+struct StoreFailure {
+    message: String,
+    is_refused_write: bool,
+}
+
+fn id_of(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 impl Gateway {
-    pub fn new(
-        store: Arc<Store>,
-        directory: String,
-        access: Access,
-        data_dir: PathBuf,
-        progress: Arc<AtomicU64>,
-    ) -> Arc<Gateway> {
+    pub fn new(files: Files, access: Access, hidden: BTreeSet<String>, data_dir: PathBuf) -> Arc<Gateway> {
         Arc::new(Gateway {
-            store,
-            directory,
+            files,
             access,
+            hidden,
             data_dir,
             held_snapshots: Mutex::default(),
             own_locks: Mutex::default(),
+            read: Mutex::default(),
+            added: AtomicU64::new(0),
             uploads: Semaphore::new(MAX_UPLOADS),
             failure: watch::Sender::new(None),
-            progress,
         })
     }
 
-    /// Waits for `work`, unless the store fails first. restic would retry for minutes, and then report only a status code.
+    /// Waits for `work`, unless the store fails for good. restic would retry for minutes, and then report only a status code.
     pub async fn guard<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut failure = self.failure.subscribe();
-        let failed = async { failure.wait_for(Option::is_some).await.map(|message| message.clone()) };
+        let failed = async { failure.wait_for(Option::is_some).await.map(|failure| failure.clone()) };
         tokio::select! {
             biased;
-            Ok(Some(message)) = failed => Err(anyhow!(message)),
+            Ok(Some(StoreFailure { message, is_refused_write })) = failed => {
+                Err(if is_refused_write { WriteRefused(message).into() } else { anyhow!(message) })
+            }
             outcome = work => outcome,
         }
     }
 
-    /// Saves the last snapshot that was held back, and returns its ID.
-    pub async fn publish(self: &Arc<Self>) -> Result<String> {
-        let (path, contents) = self.held_snapshots.lock().pop().context("restic has saved no snapshot")?;
-        let id = path.trim_start_matches("snapshots/").to_owned();
-
-        self.with_store(&path, |store, path| store.write(path, contents)).await?;
-        Ok(id)
+    pub fn has_store_failed(&self) -> bool {
+        self.failure.borrow().is_some()
     }
 
-    /// Removes the locks of a restic that was killed.
-    pub async fn release_locks(self: &Arc<Self>) -> Result<()> {
-        let locks = std::mem::take(&mut *self.own_locks.lock());
-        for path in locks {
-            self.with_store(&path, Store::delete).await?;
+    /// If restic fails, one of these may be damaged.
+    pub fn files_read(&self) -> BTreeSet<String> {
+        self.read.lock().clone()
+    }
+
+    /// The inventory that the repository should have now, if it had this one before.
+    pub fn inventory_after(&self, before: u64) -> u64 {
+        before.wrapping_add(self.added.load(Ordering::Relaxed))
+    }
+
+    /// Saves the last snapshot that was held back, and returns its ID.
+    pub async fn publish(&self) -> Result<String> {
+        let (path, contents) = self.held_snapshots.lock().pop().context("restic has saved no snapshot")?;
+        self.files.write(&path, contents).await?;
+        Ok(id_of(&path).to_owned())
+    }
+
+    /// Removes the locks that restic has left.
+    pub async fn release_locks(&self) -> Result<()> {
+        let own = std::mem::take(&mut *self.own_locks.lock());
+        for path in own {
+            locks::release(&self.files, id_of(&path)).await?;
         }
         Ok(())
     }
 
-    async fn with_store<T: Send + 'static>(
-        self: &Arc<Self>,
-        path: &str,
-        work: impl FnOnce(&Store, &str) -> Result<T> + Send + 'static,
-    ) -> Result<T> {
-        let (store, path) = (self.store.clone(), format!("{}/{path}", self.directory));
-        let result = blocking(move || {
-            host::memory::reuse_freed_memory();
-            work(&store, &path)
-        })
-        .await;
-
+    /// Notes an error of the store for [`Self::guard`].
+    fn watch<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
-            self.failure.send_modify(|first| *first = first.take().or_else(|| Some(describe_error(error))));
+            let failure =
+                StoreFailure { message: describe_error(error), is_refused_write: error.is::<WriteRefused>() };
+            self.failure.send_modify(|first| *first = first.take().or(Some(failure)));
         }
         result
     }
@@ -192,26 +202,25 @@ impl Gateway {
             // Directories are created with their first file.
             (Method::POST, Target::Root) if self.access == Access::Full => Ok(respond(StatusCode::OK, "")),
             (Method::GET, Target::Listing(kind, directory)) => self.list(kind, directory).await,
-            (Method::GET | Method::HEAD, Target::File(_, path)) => self.read(path, request).await,
+            (Method::GET | Method::HEAD, Target::File(kind, path)) => self.read(kind, path, request).await,
             (Method::POST, Target::File(kind, path)) => self.write(kind, path, request.into_body()).await,
-            (Method::DELETE, Target::File(_, path)) => self.delete(&path).await,
+            (Method::DELETE, Target::File(kind, path)) => self.delete(kind, &path).await,
             _ => Ok(respond(StatusCode::FORBIDDEN, "")),
         };
         response.unwrap_or_else(|error| respond(StatusCode::INTERNAL_SERVER_ERROR, describe_error(&error)))
     }
 
-    async fn list(self: &Arc<Self>, kind: Kind, directory: &str) -> Result<Response<Body>> {
-        let mut files = self.with_store(directory, Store::list).await?;
+    async fn list(&self, kind: Kind, directory: &str) -> Result<Response<Body>> {
+        let describe = |name: &str, size: u64| json!({"name": name, "size": size}).to_string();
+
+        let mut files = self.watch(self.files.list(directory).await)?;
+        files.retain(|file| !self.hidden.contains(&path_of(directory, &file.name)));
+        let mut entries: Vec<String> = files.iter().map(|file| describe(&file.name, file.size)).collect();
         if kind == Kind::Snapshots {
             let held = self.held_snapshots.lock();
-            let names = held.iter().map(|(path, contents)| (path.trim_start_matches("snapshots/"), contents));
-            files.extend(names.map(|(name, contents)| (name.to_owned(), contents.len() as u64)));
+            entries.extend(held.iter().map(|(path, contents)| describe(id_of(path), contents.len() as u64)));
         }
 
-        // Other names are those of temporary files.
-        files.retain(|(name, _)| is_id(name));
-        let entries: Vec<String> =
-            files.iter().map(|(name, size)| Value::to_string(&json!({"name": name, "size": size}))).collect();
         let mut response = respond(StatusCode::OK, format!("[{}]", entries.join(",")));
         response
             .headers_mut()
@@ -219,7 +228,12 @@ impl Gateway {
         Ok(response)
     }
 
-    async fn read(self: &Arc<Self>, path: String, request: Request<Incoming>) -> Result<Response<Body>> {
+    async fn read(
+        self: &Arc<Self>,
+        kind: Kind,
+        path: String,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>> {
         let held = self
             .held_snapshots
             .lock()
@@ -228,9 +242,14 @@ impl Gateway {
             .map(|(_, contents)| contents.clone());
         let size = match &held {
             Some(contents) => Some(contents.len() as u64),
-            None => self.with_store(&path, Store::size).await?,
+            None if self.hidden.contains(&path) => None,
+            None => self.watch(self.files.size(&path).await)?,
         };
         let Some(size) = size else { return Ok(respond(StatusCode::NOT_FOUND, "")) };
+        if matches!(kind, Kind::Data | Kind::Index | Kind::Snapshots) {
+            self.read.lock().insert(path.clone());
+        }
+
         let Some(range) = parse_range(request.headers().get(RANGE), size) else {
             return Ok(respond(StatusCode::RANGE_NOT_SATISFIABLE, ""));
         };
@@ -250,20 +269,26 @@ impl Gateway {
     }
 
     fn stream_file(self: &Arc<Self>, path: String, range: Range<u64>) -> Body {
-        let piece_bytes = self.store.piece_bytes();
+        let piece_bytes = self.files.store.piece_bytes();
         let starts = (0..(range.end - range.start).div_ceil(piece_bytes))
             .map(move |index| range.start + index * piece_bytes);
         let gateway = self.clone();
         let pieces = futures::stream::iter(starts).then(move |start| {
             let (gateway, path) = (gateway.clone(), path.clone());
             let piece = start..range.end.min(start + piece_bytes);
-            gateway.progress.fetch_add(piece.end - piece.start, Ordering::Relaxed);
-            async move { gateway.with_store(&path, |store, path| store.read(path, piece)).await }
+            if gateway.access == Access::Read {
+                gateway.files.progress.add(piece.end - piece.start);
+            }
+            async move {
+                let read =
+                    gateway.files.access(&path, move |store, path| store.read(path, piece.clone())).await;
+                gateway.watch(read)
+            }
         });
         StreamBody::new(pieces.map_ok(Frame::data).map_err(std::io::Error::other)).boxed_unsync()
     }
 
-    async fn write(self: &Arc<Self>, kind: Kind, path: String, body: Incoming) -> Result<Response<Body>> {
+    async fn write(&self, kind: Kind, path: String, body: Incoming) -> Result<Response<Body>> {
         let is_allowed = match self.access {
             Access::Read => false,
             Access::Append => !matches!(kind, Kind::Config | Kind::Keys),
@@ -280,39 +305,59 @@ impl Gateway {
             if matches!(kind, Kind::Data | Kind::Index) { MAX_FILE_BYTES } else { MAX_SMALL_FILE_BYTES };
         host::memory::reuse_freed_memory();
         let contents = read_body(body, limit).await?;
-        self.progress.fetch_add(contents.len() as u64, Ordering::Relaxed);
+        let size = contents.len() as u64;
 
-        // A name is the hash of its contents, so this is a retry, or an attempt to destroy a backup.
-        if self.with_store(&path, Store::size).await?.is_some() {
-            return Ok(respond(StatusCode::OK, ""));
-        }
-        if kind == Kind::Snapshots && self.access == Access::Append {
-            self.held_snapshots.lock().push((path, contents));
-            return Ok(respond(StatusCode::OK, ""));
-        }
-        if kind == Kind::Locks {
-            self.own_locks.lock().insert(path.clone());
+        // A fault of the node's memory, or on the way here, must not become a backup.
+        let hashed = contents.clone();
+        let digest = blocking(move || Ok(hex::encode(Sha256::digest(hashed)))).await?;
+        if kind != Kind::Config && digest != id_of(&path) {
+            return Ok(respond(StatusCode::BAD_REQUEST, "the file's name is not the hash of its contents"));
         }
 
-        // Pruning must be able to write, since it is what frees space.
-        let shared_disk = (self.access == Access::Append).then(|| self.data_dir.clone());
-        self.with_store(&path, move |store, path| {
-            if let Some(data_dir) = shared_disk {
-                store.check_capacity(&data_dir)?;
+        // So this is a retry.
+        if self.watch(self.files.size(&path).await)?.is_some() {
+            return Ok(respond(StatusCode::OK, ""));
+        }
+
+        match kind {
+            Kind::Snapshots if self.access == Access::Append => {
+                self.held_snapshots.lock().push((path, contents))
             }
-            store.write(path, contents)
-        })
-        .await?;
+            Kind::Locks => {
+                self.own_locks.lock().insert(path);
+                self.watch(locks::take(&self.files, &digest, contents).await)?;
+            }
+            _ => self.watch(self.store(&path, contents).await)?,
+        }
+        if matches!(kind, Kind::Data | Kind::Index) {
+            self.added.fetch_add(inventory_term(&digest, size), Ordering::Relaxed);
+            self.files.progress.add(size);
+        }
         Ok(respond(StatusCode::OK, ""))
     }
 
-    async fn delete(self: &Arc<Self>, path: &str) -> Result<Response<Body>> {
-        let is_own_lock = self.own_locks.lock().remove(path);
-        if !is_own_lock && self.access != Access::Full {
+    async fn store(&self, path: &str, contents: Bytes) -> Result<()> {
+        // Pruning must be able to write, since it is what frees space.
+        if self.access == Access::Append {
+            let data_dir = self.data_dir.clone();
+            self.files
+                .access(path, move |store, _| store.check_capacity(&data_dir))
+                .await
+                .map_err(as_refusal)?;
+        }
+        self.files.write(path, contents).await
+    }
+
+    async fn delete(&self, kind: Kind, path: &str) -> Result<Response<Body>> {
+        let is_own_lock = self.own_locks.lock().contains(path);
+        if is_own_lock {
+            self.watch(locks::release(&self.files, id_of(path)).await)?;
+            self.own_locks.lock().remove(path);
+        } else if self.access == Access::Full && kind != Kind::Locks {
+            self.watch(self.files.delete(path).await)?;
+        } else {
             return Ok(respond(StatusCode::FORBIDDEN, ""));
         }
-
-        self.with_store(path, Store::delete).await?;
         Ok(respond(StatusCode::OK, ""))
     }
 }

@@ -1,39 +1,58 @@
 //! The cluster's repository: a restic repository for each PVC, at `NAMESPACE_UID/PVC`, with a password of its own.
 //!
 //! The passwords derive from one key, which is a Secret and therefore in every snapshot. A marker at the top names that key. It
-//! tells this cluster's repository from another's, and from an empty mount point. Sealed snapshots of the cluster lie beside it.
+//! tells this cluster's repository from another's, and from an empty mount point. Of the clusters that have the key, one is
+//! its writer. Sealed snapshots of that lie beside the marker.
 
+mod catalog;
+mod claim;
+mod damage;
+mod files;
 mod gateway;
-mod snapshots;
+mod locks;
+mod pruning;
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::{Api, Context};
+use backup::RepositoryWriter;
 use backup::repository::{Location, Store};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use offload::Mutex;
 use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
+use tokio::sync::RwLock;
 
+pub use self::catalog::{Catalog, Entry, PERIODS, content_tags};
+pub use self::claim::ClaimRepository;
+pub use self::damage::Extent;
+use self::files::Files;
+pub use self::files::WriteRefused;
 pub use self::gateway::{Access, Gateway};
-pub use self::snapshots::{Maintenance, Snapshot, tags};
+use crate::progress::Progress;
 use crate::protocol::blocking;
+use crate::restic::{ResticSources, Side};
 
-const SECRET: &str = "skiff-volume-backup";
-const SECRET_NAMESPACE: &str = "kube-system";
+pub const SECRET: &str = "skiff-volume-backup";
+pub const SECRET_NAMESPACE: &str = "kube-system";
 const SECRET_FIELD: &str = "key";
 /// The Secret's annotation with the location at which the marker has been seen.
 const USED_LOCATION: &str = "volume.skiff.dev/repository";
+/// Its annotation with the ID of a request to become the repository's writer, and that with the request's outcome.
+pub const TAKE_OVER: &str = "volume.skiff.dev/take-over";
+pub const TAKE_OVER_OUTCOME: &str = "volume.skiff.dev/take-over-outcome";
 
 const MARKER: &str = "skiff-repository.json";
 const MARKER_VERSION: u64 = 1;
 const MAX_MARKER_BYTES: u64 = 4 << 10;
 
-fn secrets(context: &Context) -> Api<Secret> {
+pub fn secrets(context: &Context) -> Api<Secret> {
     Api::namespaced(context.client.clone(), SECRET_NAMESPACE)
 }
 
@@ -60,29 +79,68 @@ pub async fn create_key(context: &Context) -> Result<()> {
     Ok(())
 }
 
-/// The repository, checked to be this cluster's.
+/// The cluster as a user of its repository.
+pub struct Repositories {
+    context: Context,
+    location: Location,
+    writer: RepositoryWriter,
+    /// Names this machine in errors.
+    server: String,
+    restic: ResticSources,
+    /// By a PVC's directory.
+    data_locks: Mutex<BTreeMap<String, Weak<RwLock<()>>>>,
+}
+
+/// Why the repository is opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Purpose {
+    Read,
+    /// Fails with [`backup::ReadOnly`] unless the cluster is its writer. A location that was never used gets one.
+    Write,
+    /// Makes the cluster its writer.
+    TakeOver,
+}
+
+/// No backup has created the repository yet.
+#[derive(Debug, thiserror::Error)]
+#[error("server {server} finds no repository at {name}; the first backup creates it")]
+pub struct NotCreated {
+    server: String,
+    name: String,
+}
+
+/// The repository, checked to have this cluster's key.
 pub struct Repository {
     store: Arc<Store>,
     key: String,
+    may_write: bool,
 }
 
-/// One PVC's part of it.
-#[derive(Clone)]
-pub struct ClaimRepository {
-    store: Arc<Store>,
-    directory: String,
-    pub password: String,
-}
-
-impl Repository {
-    /// `may_create` allows a location that has never been used. `server` names this machine in errors.
-    pub async fn open(
+impl Repositories {
+    pub fn new(
         context: &Context,
-        location: &Location,
-        server: &str,
-        may_create: bool,
-    ) -> Result<Repository> {
-        let secret = secrets(context).get_opt(SECRET).await?.with_context(|| {
+        location: Location,
+        writer: RepositoryWriter,
+        server: String,
+        restic: ResticSources,
+    ) -> Repositories {
+        Repositories {
+            context: context.clone(),
+            location,
+            writer,
+            server,
+            restic,
+            data_locks: Mutex::default(),
+        }
+    }
+
+    /// The ID of this cluster.
+    pub async fn cluster(&self) -> Result<String> {
+        self.writer.cluster().await
+    }
+
+    pub async fn open(&self, purpose: Purpose) -> Result<Repository> {
+        let secret = secrets(&self.context).get_opt(SECRET).await?.with_context(|| {
             format!("the Secret {SECRET_NAMESPACE}/{SECRET} with the backups' key does not exist; restore it, or restart the server for a new key")
         })?;
         let key = secret.data.as_ref().and_then(|data| data.get(SECRET_FIELD));
@@ -91,21 +149,87 @@ impl Repository {
         let key = key
             .with_context(|| format!("the Secret {SECRET_NAMESPACE}/{SECRET} has no field {SECRET_FIELD}"))?;
 
-        let name = location.name();
+        let name = self.location.name();
         let used_at = annotation(&secret.metadata, USED_LOCATION).map(str::to_owned);
         let was_used = used_at.as_ref() == Some(&name);
-        let check = MarkerCheck { key_id: key_id(&key), server: server.to_owned(), used_at, may_create };
-        let location = location.clone();
-        let store = blocking(move || check.open(&location)).await?;
+        let check = MarkerCheck { key_id: key_id(&key), server: self.server.clone(), used_at };
+        let (location, writer) = (self.location.clone(), self.writer.clone());
+        let (store, may_write) = blocking(move || enter(&location, &check, &writer, purpose)).await?;
 
         if !was_used {
-            secrets(context)
+            secrets(&self.context)
                 .merge(SECRET, json!({"metadata": {"annotations": {USED_LOCATION: name}}}))
                 .await?;
         }
-        Ok(Repository { store: Arc::new(store), key })
+        Ok(Repository { store: Arc::new(store), key, may_write })
     }
 
+    /// Fails unless the cluster is still the writer. Another may have taken over during a long job.
+    pub async fn confirm_writer(&self, repository: &ClaimRepository) -> Result<()> {
+        let writer = self.writer.clone();
+        Ok(repository.files.access("", move |store, _| writer.check(store)).await??)
+    }
+
+    /// The part in this directory, for the job of the PV `volume`.
+    pub async fn open_claim(
+        &self,
+        purpose: Purpose,
+        directory: String,
+        volume: &str,
+        progress: Arc<Progress>,
+    ) -> Result<ClaimRepository> {
+        let Repository { store, key, may_write } = self.open(purpose).await?;
+        Ok(ClaimRepository {
+            password: password(&key, &directory),
+            cluster: self.cluster().await?,
+            may_write,
+            data_lock: self.data_lock(&directory),
+            files: Files::new(store, directory, progress),
+            context: self.context.clone(),
+            restic: self.restic.clone(),
+            work_dir: self.restic.work_dirs(Side::Server).join(volume),
+        })
+    }
+
+    fn data_lock(&self, directory: &str) -> Arc<RwLock<()>> {
+        let mut locks = self.data_locks.lock();
+        locks.retain(|_, lock| lock.strong_count() > 0);
+
+        let lock = locks.get(directory).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(directory.to_owned(), Arc::downgrade(&lock));
+        lock
+    }
+}
+
+/// Returns the store, and whether the cluster may write to it.
+fn enter(
+    location: &Location,
+    check: &MarkerCheck,
+    writer: &RepositoryWriter,
+    purpose: Purpose,
+) -> Result<(Store, bool)> {
+    let (store, name) = (location.open()?, location.name());
+    let is_new = !check.is_created(&store, &name)?;
+    if purpose == Purpose::Read {
+        ensure!(!is_new, NotCreated { server: check.server.clone(), name });
+        let may_write = writer.check(&store)?.is_ok();
+        return Ok((store, may_write));
+    }
+
+    if is_new {
+        store.create()?;
+    }
+    match purpose {
+        Purpose::TakeOver => writer.take_over(&store)?,
+        _ => writer.enter(&store, is_new)?,
+    }
+    if is_new {
+        check.write(&store)?;
+    }
+    Ok((store, true))
+}
+
+impl Repository {
     /// Its files.
     pub fn store(&self) -> Arc<Store> {
         self.store.clone()
@@ -115,12 +239,11 @@ impl Repository {
     pub fn key_id(&self) -> String {
         key_id(&self.key)
     }
+}
 
-    /// A namespace that is created again may be another team's, so its UID is a part of the path.
-    pub fn of_claim(&self, namespace: &str, namespace_uid: &str, claim: &str) -> ClaimRepository {
-        let directory = format!("{namespace}_{namespace_uid}/{claim}");
-        ClaimRepository { store: self.store.clone(), password: password(&self.key, &directory), directory }
-    }
+/// A namespace that is created again may be another team's, so its UID is a part of the path.
+pub fn claim_directory(namespace: &str, namespace_uid: &str, claim: &str) -> String {
+    format!("{namespace}_{namespace_uid}/{claim}")
 }
 
 /// The manual has this as a shell command.
@@ -137,20 +260,15 @@ struct MarkerCheck {
     server: String,
     /// Where the cluster has last seen its marker.
     used_at: Option<String>,
-    may_create: bool,
 }
 
 impl MarkerCheck {
-    fn open(&self, location: &Location) -> Result<Store> {
-        let store = location.open()?;
-        let name = location.name();
-        let Some(size) = store.size(MARKER)? else {
-            self.create(&store, &name)?;
-            return Ok(store);
+    /// Whether the store has this key's marker. It may lack one only if the cluster has never had a repository.
+    fn is_created(&self, store: &Store, name: &str) -> Result<bool> {
+        let Some(text) = store.read_whole(MARKER, MAX_MARKER_BYTES)? else {
+            return self.refuse_loss(name).map(|()| false);
         };
 
-        let text =
-            if size == 0 { Default::default() } else { store.read(MARKER, 0..size.min(MAX_MARKER_BYTES))? };
         let marker: Value = serde_json::from_slice(&text).with_context(|| {
             format!("{name}/{MARKER} is damaged; remove it and the annotation {USED_LOCATION} of the Secret {SECRET}")
         })?;
@@ -160,29 +278,24 @@ impl MarkerCheck {
             "the repository {name} has another key than this cluster. Restore a snapshot of its cluster, put its key into the \
              Secret {SECRET_NAMESPACE}/{SECRET}, or choose another repository"
         );
-        Ok(store)
+        Ok(true)
     }
 
-    fn create(&self, store: &Store, name: &str) -> Result<()> {
-        if let Some(used_at) = &self.used_at {
-            let remedy = if used_at == name {
-                "Mount its disk; several servers must share the directory".to_owned()
-            } else {
-                format!("The backups are at {used_at}; correct --volume-backup-repository, or copy them")
-            };
-            bail!(
-                "server {} does not find the repository at {name}. {remedy}. To start an empty one, run: kubectl annotate \
-                 secret {SECRET} -n {SECRET_NAMESPACE} {USED_LOCATION}-",
-                self.server
-            );
-        }
-        ensure!(
-            self.may_create,
-            "server {} finds no repository at {name}; the first backup creates it",
+    fn refuse_loss(&self, name: &str) -> Result<()> {
+        let Some(used_at) = &self.used_at else { return Ok(()) };
+        let remedy = if used_at == name {
+            "Mount its disk; several servers must share the directory".to_owned()
+        } else {
+            format!("The backups are at {used_at}; correct --volume-backup-repository, or copy them")
+        };
+        bail!(
+            "server {} does not find the repository at {name}. {remedy}. To start an empty one, run: kubectl annotate \
+             secret {SECRET} -n {SECRET_NAMESPACE} {USED_LOCATION}-",
             self.server
-        );
+        )
+    }
 
-        store.create()?;
+    fn write(&self, store: &Store) -> Result<()> {
         store.write(MARKER, json!({"version": MARKER_VERSION, "keyId": self.key_id}).to_string().into())
     }
 }
@@ -191,10 +304,14 @@ impl MarkerCheck {
 mod tests {
     use super::*;
 
-    fn open(directory: &std::path::Path, key: &str, was_used: bool) -> Result<Store> {
+    fn open(directory: &std::path::Path, key: &str, was_used: bool) -> Result<()> {
         let used_at = was_used.then(|| "/mnt/backup".to_owned());
-        let check = MarkerCheck { key_id: key_id(key), server: "a".to_owned(), used_at, may_create: true };
-        check.open(&Location::Directory(directory.to_owned()))
+        let check = MarkerCheck { key_id: key_id(key), server: "a".to_owned(), used_at };
+        let store = Store::Directory(directory.to_owned());
+        if check.is_created(&store, "/mnt/backup")? {
+            return Ok(());
+        }
+        store.create().and_then(|()| check.write(&store))
     }
 
     #[test]

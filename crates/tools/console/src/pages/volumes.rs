@@ -63,6 +63,7 @@ fn activity(action: Action) -> State {
         Action::Backup => "Backing up",
         Action::Restore => "Restoring",
         Action::Move => "Moving",
+        Action::Check => "Checking backups",
         Action::Discard => "Discarding copies",
         Action::Undelete => "Bringing back its files",
         Action::Cancel => "Cancelling",

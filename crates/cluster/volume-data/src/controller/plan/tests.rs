@@ -1,6 +1,6 @@
 //! Tests of the decisions about a volume, and of the stored formats.
 
-use pod_rules::volume_record::RECORD;
+use pod_rules::volume_record::Place;
 use pod_rules::volume_status::Failure;
 use serde_json::{Value, from_value, json};
 
@@ -16,6 +16,7 @@ struct Case {
     record: Record,
     /// By name, whether it is ready.
     nodes: Vec<(&'static str, bool)>,
+    repository_full: Option<Timestamp>,
 }
 
 impl Case {
@@ -34,6 +35,7 @@ impl Case {
             })),
             record,
             nodes: vec![("a", true)],
+            repository_full: None,
         }
     }
 
@@ -55,12 +57,15 @@ impl Case {
             claim: self.claim.clone().map(|claim| from_value(claim).unwrap()).as_ref(),
             nodes: self.nodes.iter().map(node).collect(),
             schedule: Some(&Schedule::parse("0 3 * * *").unwrap()),
+            check_schedule: Some(&Schedule::parse("0 5 * * *").unwrap()),
+            is_listed: true,
+            repository_full: self.repository_full,
             now: time(now),
         })
     }
 
     fn task_at(&self, now: &str) -> Option<Task> {
-        self.at(now, |view| view.next_task(true))
+        self.at(now, |view| view.next_task(Chores { clean: true, list: false, maintain: true }))
     }
 }
 
@@ -83,6 +88,7 @@ fn a_backup_follows_the_schedule_and_is_retried_after_a_failure() {
     assert_eq!(case.task_at("06T03:16"), Some(Task::ScheduledBackup));
 
     case.record.backed_up = Some(time("06T03:20"));
+    case.record.backup_failure = None;
     assert_eq!(case.task_at("07T02:59"), None);
 
     case.record.backed_up = Some(time("30T03:00"));
@@ -149,30 +155,56 @@ fn a_leftover_waits_for_its_node_and_is_removed_with_the_volume() {
 }
 
 #[test]
-fn an_interrupted_move_of_format_1_is_undone_and_only_its_incoming_directory_is_removed() {
-    let volume: PersistentVolume =
-        serde_json::from_str(include_str!("../../../../../testing/e2e/fixtures/volumes/moving-volume.json"))
-            .unwrap();
-    let record = Record::of(&volume).unwrap();
-    assert_eq!(Some(record.encode().as_str()), annotation(&volume.metadata, RECORD));
-    assert!(is_held(&volume));
-
-    let current = crate::protocol::place_of(&volume).unwrap();
-    let leftovers = leftovers_of(record.operation.as_ref().unwrap(), "pvc-1", &current);
-    let found: Vec<_> = leftovers
-        .iter()
-        .map(|leftover| (leftover.place.node.as_str(), leftover.place.path.as_str(), &leftover.fate))
-        .collect();
+fn only_an_operation_that_has_stopped_no_pod_is_resumed_and_not_for_ever() {
+    let task = |operation: Value| {
+        let mut case = Case::new();
+        case.record.operation = Some(from_value(operation).unwrap());
+        case.task_at("05T13:00")
+    };
+    let restore = json!({"id": "o", "request": "r", "action": "Restore", "resumption": {"cluster": "c"}});
     assert_eq!(
-        found,
-        [
-            ("b", "/storage/pvc-1_incoming-x7k2m9qd", &Fate::Remove),
-            ("b", "/storage/pvc-1_replaced-x7k2m9qd", &Fate::SetAside),
-            ("b", "/storage/pvc-1_shop_db", &Fate::SetAside),
-        ]
+        task(restore.clone()),
+        Some(Task::Resume { request: "r".to_owned(), action: Action::Restore })
     );
 
-    assert_eq!(Case { record, ..Case::new() }.task_at("05T13:00"), Some(Task::Undo));
+    for (field, value) in [
+        ("suspendedAffinity", json!({})),
+        ("resumption", json!({"cluster": "c", "count": MAX_RESUMPTIONS})),
+        ("resumption", Value::Null),
+    ] {
+        let mut operation = restore.clone();
+        operation[field] = value;
+        assert_eq!(task(operation), Some(Task::Undo), "{field}");
+    }
+}
+
+#[test]
+fn backups_are_maintained_although_new_ones_fail_and_soon_after_the_repository_was_full() {
+    let mut case = Case::new();
+    case.annotate(BACKUP, "false");
+    assert_eq!(case.task_at("09T00:00"), None);
+
+    case.record.backup_failure = Some(Failure { time: time("06T03:01"), message: String::new() });
+    assert_eq!(case.task_at("06T04:59"), None);
+    assert_eq!(case.task_at("06T05:00"), Some(Task::Maintain));
+
+    case.record.health.maintained = Some(time("06T05:00"));
+    assert_eq!(case.task_at("06T06:00"), None);
+    case.repository_full = Some(time("06T05:30"));
+    assert_eq!([case.task_at("06T05:59"), case.task_at("06T06:00")], [None, Some(Task::Maintain)]);
+}
+
+#[test]
+fn a_damaged_latest_backup_is_replaced_at_once() {
+    let mut case = Case::new();
+    case.record.backed_up = Some(time("06T03:00"));
+    case.record.health.maintained = Some(time("06T05:00"));
+    case.record.health.damage = Some(Failure { time: time("06T05:00"), message: String::new() });
+    case.record.backups = vec![from_value(json!({"id": "a", "time": time("06T03:00"), "bytes": 1})).unwrap()];
+    assert_eq!(case.task_at("06T05:01"), None);
+
+    case.record.backups[0].is_damaged = true;
+    assert_eq!(case.task_at("06T05:01"), Some(Task::ScheduledBackup));
 }
 
 #[test]
@@ -196,7 +228,7 @@ fn the_annotations_of_a_claim_of_format_1_are_read() {
 fn a_request_cannot_name_a_path_or_a_field_of_another_action() {
     for fields in [
         r#""action": "Restore", "from": "../other""#,
-        r#""action": "Move""#,
+        r#""action": "Undelete""#,
         r#""action": "Backup", "to": "b""#,
     ] {
         assert!(Request::decode(&format!(r#"{{"id": "r", {fields}}}"#)).is_err(), "{fields}");
@@ -207,8 +239,13 @@ fn a_request_cannot_name_a_path_or_a_field_of_another_action() {
 fn only_a_backup_of_this_volume_since_the_last_scheduled_time_satisfies_the_schedule() {
     let schedule = ::backup::parse_schedule("0 3 * * *").expect("a schedule");
     let satisfies = |time: &str, is_of_earlier_volume| {
-        let backup =
-            Backup { id: String::new(), time: time.parse().expect("a time"), bytes: 0, is_of_earlier_volume };
+        let backup = Backup {
+            id: String::new(),
+            time: time.parse().expect("a time"),
+            bytes: 0,
+            is_of_earlier_volume,
+            is_damaged: false,
+        };
         satisfies_schedule(&backup, &schedule, "2026-01-02T04:00:00Z".parse().expect("a time"))
     };
 

@@ -1,15 +1,18 @@
 //! Tests of what a node can reach in a repository.
 
+use backup::repository::Store;
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
 
 use super::*;
 
-const ID: &str = "ab00000000000000000000000000000000000000000000000000000000000000";
+/// The SHA-256 of `original`.
+const ID: &str = "0682c5f2076f099c34cfdd15a9e063849ed437a49677e6fcc5b4198c76575be5";
 
 fn gateway(root: &std::path::Path, access: Access) -> Arc<Gateway> {
     let store = Arc::new(Store::Directory(root.to_owned()));
-    Gateway::new(store, "team_1/data".to_owned(), access, "/proc".into(), Arc::default())
+    let files = Files::new(store, "team_1/data".to_owned(), Arc::default());
+    Gateway::new(files, access, BTreeSet::new(), "/proc".into())
 }
 
 async fn send(gateway: &Arc<Gateway>, method: &str, path: &str, body: &'static str) -> (u16, String) {
@@ -30,7 +33,7 @@ async fn send(gateway: &Arc<Gateway>, method: &str, path: &str, body: &'static s
 #[test]
 fn only_restics_own_names_are_paths() {
     let pack = parse_target(&format!("/repository/data/{ID}"));
-    assert_eq!(pack, Some(Target::File(Kind::Data, format!("data/ab/{ID}"))));
+    assert_eq!(pack, Some(Target::File(Kind::Data, format!("data/06/{ID}"))));
 
     for path in [
         "../other/config",
@@ -54,7 +57,7 @@ async fn a_node_can_add_to_a_repository_and_change_nothing_in_it() {
     }
 
     for path in [&pack, &lock, &snapshot, "config"] {
-        send(&node, "POST", path, "replaced").await;
+        assert_ne!(send(&node, "POST", path, "replaced").await.0, 200, "{path}");
         assert_eq!(send(&node, "DELETE", path, "").await.0, 403, "{path}");
         assert_eq!(send(&node, "GET", path, "").await, (200, "original".to_owned()), "{path}");
     }
@@ -69,14 +72,17 @@ async fn a_node_can_add_to_a_repository_and_change_nothing_in_it() {
 async fn only_the_last_snapshot_of_a_backup_reaches_the_repository() {
     let root = tempfile::tempdir().unwrap();
     let node = gateway(root.path(), Access::Append);
-    let last = ID.replace("ab", "cd");
-    send(&node, "POST", &format!("snapshots/{ID}"), "live").await;
+    let last = hex::encode(Sha256::digest("paused"));
+    send(&node, "POST", &format!("snapshots/{ID}"), "original").await;
     send(&node, "POST", &format!("snapshots/{last}"), "paused").await;
 
-    let saved = || node.store.list("team_1/data/snapshots").unwrap();
-    assert_eq!(send(&node, "GET", &format!("snapshots/{ID}"), "").await.1, "live");
-    assert_eq!(saved(), []);
+    let saved = || {
+        let files = node.files.store.list("team_1/data/snapshots").unwrap();
+        Vec::from_iter(files.into_iter().map(|file| file.name))
+    };
+    assert_eq!(send(&node, "GET", &format!("snapshots/{ID}"), "").await.1, "original");
+    assert_eq!(saved(), [""; 0]);
 
     assert_eq!(node.publish().await.unwrap(), last);
-    assert_eq!(saved(), [(last, 6)]);
+    assert_eq!(saved(), [last]);
 }

@@ -85,6 +85,7 @@ fn an_empty_machine_gets_the_cluster_and_the_rows_of_a_lost_one() {
         r#"{namespace="shop",persistentvolumeclaim="db"} 0"#,
     );
 
+    follow(&hosts, PAGE, "Check the backups");
     follow(&hosts, PAGE, "With restic alone");
     server.run(
         "test -s restored/data/pg/PG_VERSION; test $(ls /mnt/backup/volumes/shop_*/db/snapshots | wc -l) = 2",
@@ -93,7 +94,7 @@ fn an_empty_machine_gets_the_cluster_and_the_rows_of_a_lost_one() {
     server.machine.switch_off();
     server.boot_with_empty_disk();
     server.equip(&["applications/patroni"]);
-    follow(&hosts, PAGE, "After losing the machine");
+    follow(&hosts, "docs/operations/recovery.md", "After losing the machine");
 
     server.wait_for_consistent_databases();
     assert_eq!(server.exec_in_database("psql -Atc 'table later'"), "42");

@@ -3,9 +3,9 @@
 use super::{AGENT, DIRECTORY, REPOSITORY, SERVER, network};
 use crate::setup::procedures::Host;
 
-const SERVER_PROCESS: &str = "kill -9 $(cat /run/unit.pid)";
+pub(super) const SERVER_PROCESS: &str = "kill -9 $(cat /run/unit.pid)";
 /// All of Skiff's processes that work on volumes. Containers outlive them.
-const NODE_PROCESSES: &str = "pkill -9 -f '^[^ ]*skiff agent'; pkill -9 -x restic || true";
+pub(super) const NODE_PROCESSES: &str = "pkill -9 -f '^[^ ]*skiff agent'; pkill -9 -x restic || true";
 
 /// Starts a command, runs `fault` on `victim` as soon as the PV matches `moment`, and waits until the volume has settled.
 fn interrupt(server: &Host<'_>, arguments: &str, moment: &str, victim: &Host<'_>, fault: &str) {
@@ -129,8 +129,7 @@ fn a_half_copied_directory_is_not_backed_up_and_a_restored_one_may_be_empty() {
     let server = Host::start(&network, SERVER.0, SERVER.1);
     server.equip(&["busybox"]);
     server.install_server(REPOSITORY);
-    let idle = "image: 'skiff.local/busybox:1.35', command: [sleep, '5004']";
-    server.create(&[super::claim("db"), super::deployment("db", idle)]);
+    server.start_idle();
     let list = "skiff kubectl exec -n shop deployment/db -- sh -c 'echo \"<$(ls /data)>\"'";
     server.wait_for(list, "<>");
 

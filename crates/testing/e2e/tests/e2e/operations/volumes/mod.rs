@@ -1,10 +1,13 @@
 //! Backups, restores and moves of local-path volumes, with the real restic.
 
+mod damage;
 mod databases;
 mod faults;
 mod imported;
+mod long_jobs;
 mod moves;
 mod recovery;
+mod rehearsal;
 mod repositories;
 
 use crate::harness::machine::{Cluster, Form, repository};
@@ -17,6 +20,9 @@ const AGENT: (&str, &str) = ("agent-1", "172.30.0.12");
 const PASSPHRASE: &str = "etcd-snapshot-passphrase-file: /etc/skiff/passphrase";
 const REPOSITORY: &str =
     "volume-backup-repository: /mnt/backup/volumes\netcd-snapshot-passphrase-file: /etc/skiff/passphrase";
+const IN_S3: &str = "volume-backup-repository: s3:http://127.0.0.1:5000/bucket/cluster
+etcd-s3-access-key: key
+etcd-s3-secret-key: secret";
 /// The directory of the PVC `db` on a node, as a pattern.
 const DIRECTORY: &str = "/var/lib/skiff/storage/*_shop_db";
 
@@ -46,6 +52,7 @@ fn deployment(name: &str, container: &str) -> String {
 /// Appends the next number to `/data/log`, and after that to its node's container log. A lost or repeated write shows as a gap.
 const COUNTER: &str = "image: 'skiff.local/busybox:1.35', command: [sh, -c,
     'trap exit TERM; n=$(busybox tail -n 1 /data/log); while :; do n=$((n + 1)); echo $n >>/data/log; echo $n; busybox usleep 50000; done']";
+const IDLE: &str = "image: 'skiff.local/busybox:1.35', command: [sleep, '5004']";
 
 impl Host<'_> {
     /// Gives an empty machine the binary, images, and at /mnt/backup a disk that outlasts it.
@@ -80,6 +87,17 @@ impl Host<'_> {
     fn start_counter(&self) {
         self.create(&[claim("db"), deployment("db", COUNTER)]);
         self.wait_for_counter(self.name);
+    }
+
+    /// Starts a `db` that writes nothing.
+    fn start_idle(&self) {
+        self.create(&[claim("db"), deployment("db", IDLE)]);
+        self.run("skiff kubectl rollout status deployment/db -n shop --timeout 120s");
+    }
+
+    /// Gives `db` a file `table` with random contents of this size, and its checksum in `sum`.
+    fn write_table(&self, size: &str) {
+        self.run(&format!("cd {DIRECTORY}; head -c {size} /dev/urandom >table; sha256sum table >sum"));
     }
 
     /// Waits until `db` runs on a node, checks that its log has no gap, and returns the last number.

@@ -1,6 +1,6 @@
 //! Volumes that change their node, and what a team may do with its own.
 
-use super::{AGENT, COUNTER, DIRECTORY, PAGE, REPOSITORY, SERVER, claim, deployment, network};
+use super::{AGENT, COUNTER, DIRECTORY, REPOSITORY, SERVER, claim, deployment, network};
 use crate::setup::procedures::{Host, follow};
 use crate::setup::tutorial::assert_shows;
 
@@ -27,7 +27,7 @@ fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
     // What the old pod has logged last, it has written before.
     server.run("setsid --fork skiff kubectl logs -n shop deployment/db --follow >old.log 2>&1 </dev/null");
     server.wait_for("cat old.log", "1");
-    follow(&hosts, PAGE, "Move a volume");
+    follow(&hosts, "docs/operations/volume-moves.md", "Move a volume");
     server.wait_for_counter("agent-1");
     let first_of_new: u64 =
         server.wait_for("skiff kubectl logs -n shop deployment/db | head -n 1", "").parse().unwrap();

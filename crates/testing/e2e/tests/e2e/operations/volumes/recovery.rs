@@ -1,12 +1,9 @@
 //! The snapshots of the cluster in the repository, without which its backups die with the server.
 
-use super::{DIRECTORY, PASSPHRASE, SERVER, network};
+use super::{DIRECTORY, IN_S3, PASSPHRASE, SERVER, network};
 use crate::setup::procedures::Host;
 use crate::setup::tutorial::assert_shows;
 
-const IN_S3: &str = "volume-backup-repository: s3:http://127.0.0.1:5000/bucket/cluster
-etcd-s3-access-key: key
-etcd-s3-secret-key: secret";
 const SNAPSHOTS: &str = "/mnt/backup/volumes/cluster-snapshots";
 
 #[test]
@@ -48,19 +45,6 @@ fn a_bucket_and_the_passphrase_bring_back_a_destroyed_data_directory() {
     let listed = server.volume("list");
     assert!(!listed.contains("failed"), "{listed}");
     assert_eq!(server.run(list), snapshots);
-
-    // It may also be from before the backup's files had arrived, or they never did.
-    for (previous, expected) in [("2999", "backup failed: interrupted"), ("1970", "failures: 0")] {
-        server.run(&format!(
-            r#"record='{{"version": 1, "hasSearched": true, "backedUp": "'$(date -u +%FT%TZ)'",
-                 "operation": {{"id": "a", "request": "", "action": "Backup", "previousBackup": "{previous}-01-01T00:00:00Z"}}}}'
-               skiff kubectl annotate --overwrite pv --all "volume.skiff.dev/record=$record""#
-        ));
-        server.wait_for(
-            "skiff volume list -n shop | tee listed; echo failures: $(grep -c 'backup failed' listed)",
-            expected,
-        );
-    }
 }
 
 #[test]

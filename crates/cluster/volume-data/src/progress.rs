@@ -1,0 +1,52 @@
+//! How far a job's current step has come.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use offload::Mutex;
+
+use crate::protocol::describe_bytes;
+
+#[derive(Default)]
+pub struct Progress {
+    done: AtomicU64,
+    /// 0 if it is not known.
+    total: AtomicU64,
+    /// What the step is waiting for.
+    obstacle: Mutex<Option<String>>,
+}
+
+impl Progress {
+    pub fn reset(&self) {
+        self.done.store(0, Ordering::Relaxed);
+        self.set_total(0);
+        self.set_obstacle(None);
+    }
+
+    /// Counts bytes that were transferred.
+    pub fn add(&self, bytes: u64) {
+        self.done.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// What there is in all. Less is transferred of what is unchanged, or compresses.
+    pub fn set_total(&self, bytes: u64) {
+        self.total.store(bytes, Ordering::Relaxed);
+    }
+
+    pub fn set_obstacle(&self, obstacle: Option<String>) {
+        *self.obstacle.lock() = obstacle;
+    }
+
+    /// `None` while there is nothing to say.
+    pub fn describe(&self) -> Option<String> {
+        if let Some(obstacle) = self.obstacle.lock().clone() {
+            return Some(obstacle);
+        }
+
+        let [done, total] = [&self.done, &self.total].map(|bytes| bytes.load(Ordering::Relaxed));
+        match (done, total) {
+            (0, 0) => None,
+            _ if done > total => Some(format!("{} so far", describe_bytes(done))),
+            _ => Some(format!("{} of at most {}", describe_bytes(done), describe_bytes(total))),
+        }
+    }
+}

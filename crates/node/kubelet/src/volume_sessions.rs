@@ -19,10 +19,11 @@ use rustix::io::Errno;
 use tokio::sync::OwnedMutexGuard;
 use transport::stream::Stream;
 
+use crate::events::EventRecorder;
 use crate::hung_paths::PathProber;
 use crate::keyed_lock::KeyedLock;
 pub use crate::local_path::Pause;
-use crate::local_path::{self, DeletedVolumes, PodPauser, quota};
+use crate::local_path::{self, DeletedVolumes, Limits, PodPauser, quota};
 use crate::paths::Paths;
 use crate::volume_inventory;
 use crate::volumes::replaced_directory::{UsedDirectory, find_lack};
@@ -39,6 +40,9 @@ pub trait SessionHandler: Send + Sync {
     fn serve(&self, stream: Stream, volumes: NodeVolumes) -> BoxFuture<'static, ()>;
 }
 
+/// Runs before each change of a simulated node's directories, which fails if this does.
+pub type DiskFault = Arc<dyn Fn() -> io::Result<()> + Send + Sync>;
+
 /// The local-path volumes of this node, and their pods. What is not async blocks.
 #[derive(Clone)]
 pub struct NodeVolumes {
@@ -47,13 +51,37 @@ pub struct NodeVolumes {
     /// The node's name.
     pub node_name: String,
     pub(crate) paths: Paths,
-    pub(crate) pauser: PodPauser,
+    /// `None` in a simulation.
+    pub(crate) pauser: Option<PodPauser>,
+    pub(crate) disk_fault: Option<DiskFault>,
     pub(crate) prober: Arc<PathProber>,
     pub(crate) deleted: Arc<DeletedVolumes>,
     pub(crate) locks: Arc<KeyedLock<String>>,
 }
 
 impl NodeVolumes {
+    /// Those of a simulated node, whose directories are real and whose pods are not.
+    pub fn simulated(context: Context, node_name: String, data_dir: PathBuf, disk_fault: DiskFault) -> Self {
+        let paths =
+            Paths { configured_data_dir: data_dir.clone(), data_dir, pod_logs_dir: None, storage_dir: None };
+        let events = EventRecorder::new(&context, &node_name, None);
+        let limits = Limits { thresholds: Default::default() };
+        Self {
+            deleted: DeletedVolumes::new(context.clone(), paths.clone(), events, limits),
+            context,
+            node_name,
+            paths,
+            pauser: None,
+            disk_fault: Some(disk_fault),
+            prober: Arc::default(),
+            locks: Arc::default(),
+        }
+    }
+
+    fn before_change(&self) -> io::Result<()> {
+        self.disk_fault.as_ref().map_or(Ok(()), |fault| fault())
+    }
+
     /// Waits until no other session works on this PV.
     pub async fn lock(&self, volume: &str) -> OwnedMutexGuard<()> {
         self.locks.lock(volume.to_owned()).await
@@ -91,6 +119,7 @@ impl NodeVolumes {
 
     /// Durably makes a directory the PV's, which is missing.
     pub fn put_in_place(&self, volume: &PersistentVolume, directory: &Path, path: &Path) -> Result<()> {
+        self.before_change()?;
         local_path::put_in_place(&self.paths, volume, directory, path)
             .and_then(|()| self.forget(directory))
             .with_context(|| format!("cannot rename {} to {}", directory.display(), path.display()))
@@ -98,6 +127,7 @@ impl NodeVolumes {
 
     /// Takes a copy of the volume away, and keeps it as a deleted volume is kept.
     pub fn put_away(&self, volume: &PersistentVolume, copy: &Path) -> Result<()> {
+        self.before_change()?;
         self.deleted
             .put_away(volume, copy, true)
             .and_then(|()| self.forget(copy))
@@ -111,6 +141,7 @@ impl NodeVolumes {
 
     /// Durably makes a deleted volume's files the PV's directory, which is missing.
     pub fn undelete(&self, id: &str, volume: &PersistentVolume, path: &Path) -> Result<()> {
+        self.before_change()?;
         self.deleted
             .give_back(id, volume, path)
             .and_then(|()| self.paths.known_mounts().remember(path))
@@ -129,11 +160,12 @@ impl NodeVolumes {
 
     /// Freezes pods for at most `limit`. Their probes do not fail meanwhile.
     pub async fn pause(&self, pod_uids: Vec<String>, limit: Duration) -> Result<Pause> {
-        self.pauser.pause(pod_uids, limit).await
+        self.pauser.as_ref().context("a simulated node pauses no pod")?.pause(pod_uids, limit).await
     }
 
     /// Creates a directory beside a volume's, as the volume's own is created.
     pub fn create(&self, directory: &Path) -> Result<()> {
+        self.before_change()?;
         local_path::create_recorded_directory(&self.paths, directory)
             .and_then(|()| self.paths.known_mounts().remember(directory))
             .with_context(|| format!("cannot create {}", directory.display()))
@@ -146,6 +178,7 @@ impl NodeVolumes {
 
     /// Durably renames a directory to an unused name beside it.
     pub fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.before_change()?;
         let rename = || {
             if to.lstat().is_ok() {
                 return Err(io::ErrorKind::AlreadyExists.into());
@@ -159,6 +192,7 @@ impl NodeVolumes {
 
     /// Durably swaps a directory with that of the volume.
     pub fn exchange(&self, directory: &Path, volume: &Path) -> Result<()> {
+        self.before_change()?;
         match offload::in_place(|| {
             rustix::fs::renameat_with(CWD, directory, CWD, volume, RenameFlags::EXCHANGE)
         }) {
@@ -176,6 +210,7 @@ impl NodeVolumes {
 
     /// Durably removes a directory, if it exists.
     pub fn remove(&self, directory: &Path) -> Result<()> {
+        self.before_change()?;
         let remove = || {
             if directory.lstat().is_ok() {
                 quota::erase(directory)?;

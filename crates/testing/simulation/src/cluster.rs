@@ -408,8 +408,13 @@ impl Cluster {
     }
 
     /// The store, for tests that write past the API server.
-    pub fn store(&self) -> &dyn Store {
-        &*self.store
+    pub fn store(&self) -> Arc<dyn Store> {
+        self.store.clone()
+    }
+
+    /// For a component that a test runs itself. It is exempt from faults.
+    pub fn context_as(&self, user: UserInfo) -> Context {
+        self.context(Caller::Administrator, user).0
     }
 
     /// Inspects the stored objects.

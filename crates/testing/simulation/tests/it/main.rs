@@ -8,6 +8,7 @@ mod quotas;
 mod reconnection;
 mod refusals;
 mod unreadable;
+mod volume_faults;
 mod workloads;
 mod world;
 

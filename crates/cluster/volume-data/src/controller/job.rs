@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_client::events::{EventType, reference};
 use api_client::{Api, ObjectKey};
+use backup::repository::is_outage;
 use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::{Namespace, PersistentVolume, PersistentVolumeClaim};
 use kubelet::volume_sessions::recorded_birth;
@@ -28,9 +29,9 @@ use crate::repository::{ClaimRepository, Purpose, claim_directory};
 const OPERATION_ID_LENGTH: usize = 8;
 /// The delay after a job that could not record its end, which would otherwise be repeated at once.
 const FAILURE_DELAY: Duration = Duration::from_secs(5);
-/// How long an interrupted operation waits for its node, which may be starting too.
-const NODE_TIMEOUT: Duration = Duration::from_mins(10);
-const NODE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an interrupted operation waits for its node, which may be starting too, and then for the repository.
+const RESUMPTION_TIMEOUT: Duration = Duration::from_mins(10);
+const RESUMPTION_INTERVAL: Duration = Duration::from_secs(1);
 const CACHE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Job {
@@ -151,6 +152,7 @@ impl Job {
 
         let node = &operation.target.as_ref().unwrap_or(&objects.place).node;
         self.unless_stopped(self.wait_for_node(node)).await.context("interrupted")?;
+        self.unless_stopped(self.wait_for_repository()).await?;
         match &resumption.restore {
             Some(request) => self.relocate(objects, request).boxed().await,
             None => self.back_up(objects, &operation.request).boxed().await,
@@ -159,11 +161,25 @@ impl Job {
 
     async fn wait_for_node(&self, node: &str) -> Result<()> {
         self.slot.set_step("interrupted; waiting for its node");
-        let deadline = Instant::now() + NODE_TIMEOUT;
+        let deadline = Instant::now() + RESUMPTION_TIMEOUT;
         loop {
             match self.open_session(node, "").await {
                 Err(_) if Instant::now() < deadline && self.environment.node(node).is_some() => {
-                    tokio::time::sleep(NODE_INTERVAL).await;
+                    tokio::time::sleep(RESUMPTION_INTERVAL).await;
+                }
+                opened => return opened.map(drop),
+            }
+        }
+    }
+
+    /// After a power cut, the way to S3 may come back later than the server.
+    async fn wait_for_repository(&self) -> Result<()> {
+        self.slot.set_step("interrupted; waiting for the repository");
+        let deadline = Instant::now() + RESUMPTION_TIMEOUT;
+        loop {
+            match self.environment.repositories()?.open(Purpose::Read).await {
+                Err(error) if is_outage(&error) && Instant::now() < deadline => {
+                    tokio::time::sleep(RESUMPTION_INTERVAL).await;
                 }
                 opened => return opened.map(drop),
             }

@@ -12,12 +12,14 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::plan::{Chores, Task};
-use super::turns::{self, Peer};
+use super::turns::{self, Peer, Queue};
 use crate::progress::Progress;
 
 /// A report of progress is a write of the PVC, which causes a reconcile.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const SCHEDULED_PROGRESS_INTERVAL: Duration = Duration::from_mins(1);
+/// How many waiting volumes try at once when a job ends. The first may be kept out by its node or namespace.
+const WOKEN_WAITERS: usize = 4;
 
 /// Why a job ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,6 +77,8 @@ struct Running {
 struct State {
     /// By PV.
     running: BTreeMap<String, Running>,
+    /// The PVs that wait for their turn, the longest first.
+    waiting: Vec<(String, Queue)>,
     /// By PV and chore, until when.
     postponed: BTreeMap<(String, &'static str), Instant>,
 }
@@ -108,9 +112,14 @@ impl Slots {
         // An interrupted job has had its turn.
         let has_turn =
             matches!(task, Task::Resume { .. }) || turns::has_turn(task.queue(), &Vec::from_iter(peers));
+        let waiter = (volume.to_owned(), task.queue());
         if !has_turn || state.running.contains_key(volume) {
+            if !state.waiting.contains(&waiter) {
+                state.waiting.push(waiter);
+            }
             return None;
         }
+        state.waiting.retain(|other| *other != waiter);
 
         let (stop, stopped) = watch::channel(None);
         let progress = Arc::<Progress>::default();
@@ -202,7 +211,15 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.slots.state.lock().running.remove(&self.volume);
+        let mut state = self.slots.state.lock();
+        let freed = state.running.remove(&self.volume).map(|running| running.task.queue());
+        let next = state.waiting.extract_if(.., |(_, queue)| Some(*queue) == freed).take(WOKEN_WAITERS);
+        let next = Vec::from_iter(next);
+        drop(state);
+
+        for (volume, _) in next {
+            self.slots.queue.add(ObjectKey::new("", &volume));
+        }
         self.slots.queue.add(ObjectKey::new("", &self.volume));
     }
 }

@@ -291,6 +291,11 @@ impl LocalVolume {
         self.record.backup_failure = None;
     }
 
+    /// The cause of the last failure is gone, so a backup that is due need not wait.
+    pub fn retry_backup(&mut self) {
+        self.record.backup_failure = None;
+    }
+
     /// The latest backup lacks what is mounted at these paths.
     pub fn set_left_out(&mut self, paths: &[String]) {
         self.record.health.left_out = paths.to_vec();

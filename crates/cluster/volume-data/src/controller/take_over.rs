@@ -4,12 +4,15 @@ use anyhow::{Context as _, Result};
 use api_client::informer::{Change, Informer};
 use api_client::{ObjectKey, selector};
 use k8s_openapi::api::core::v1::Secret;
+use pod_rules::volume_record::Record;
 use pod_rules::volume_status::Outcome;
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::watch;
 
 use super::environment::Environment;
+use super::record;
+use super::state::LocalVolume;
 use crate::protocol::describe_error;
 use crate::repository::{Purpose, SECRET, SECRET_NAMESPACE, TAKE_OVER, TAKE_OVER_OUTCOME, secrets};
 
@@ -56,7 +59,23 @@ async fn take_over(environment: &Environment) -> Result<String> {
         let saved = snapshots.ensure(environment.context.clock.now()).await;
         saved.with_context(|| format!("{TAKEN}, but its first snapshot there has failed"))?;
     }
+    retry_backups(environment)
+        .await
+        .with_context(|| format!("{TAKEN}, but failed backups wait for their next attempt"))?;
     Ok(format!("{TAKEN}; the cluster that did so before, if it still runs, only reads it"))
+}
+
+async fn retry_backups(environment: &Environment) -> Result<()> {
+    let retry = |volume: &mut LocalVolume| {
+        volume.retry_backup();
+        Ok(())
+    };
+    for volume in environment.volumes.list() {
+        if Record::of(&volume).is_ok_and(|record| record.backup_failure.is_some()) {
+            record::update(&environment.context.client, &ObjectKey::of(&*volume).name, &retry).await?;
+        }
+    }
+    Ok(())
 }
 
 async fn answer(environment: &Environment, outcome: Option<&Outcome>) -> Result<()> {

@@ -118,6 +118,11 @@ impl ClaimRepository {
         for ListedFile { name, modified, .. } in unknown {
             let written = modified.unwrap_or_else(|| self.now());
             let Some(snapshot) = listed.iter().find(|snapshot| snapshot.id == name) else {
+                // The writer may have removed it meanwhile.
+                if self.files.size(&path_of("snapshots", &name)).await?.is_none() {
+                    continue;
+                }
+
                 let message = format!("the file {}/snapshots/{name} cannot be read", self.files.directory);
                 catalog.damage = Some(Failure { time: self.now(), message });
                 catalog.hidden.insert(path_of("snapshots", &name));

@@ -30,7 +30,7 @@ fn a_backup_and_a_restore_wait_for_s3() {
     server.equip(&["busybox"]);
     server.start_s3("bucket");
     server.wrap_restic(
-        "case $2 in backup|restore) nft 'add table ip outage; add chain ip outage out { type filter hook output priority 0; }
+        "case $2 in backup|restore) [ -e $here/calm ] || nft 'add table ip outage; add chain ip outage out { type filter hook output priority 0; }
            add rule ip outage out tcp dport 5000 reject with tcp reset' ;; esac",
     );
     server.install_server(&format!("{IN_S3}\n{PASSPHRASE}"));
@@ -40,6 +40,10 @@ fn a_backup_and_a_restore_wait_for_s3() {
     for (action, outcome) in [("backup", "saved backup"), ("restore", "restored backup")] {
         server.start_volume_command(&format!("{action} db"));
         server.wait_for("cat said", "waiting for the repository");
+        if action == "restore" {
+            server.run(&format!("touch calm; {SERVER_PROCESS}"));
+            server.wait_for("cat said", "interrupted; waiting for the repository");
+        }
         server.run("nft delete table ip outage");
         server.wait_for("cat said", outcome);
     }

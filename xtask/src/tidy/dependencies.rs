@@ -289,6 +289,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "image-store",
             "kubelet",
             "pod-rules",
+            "scheduler",
         ],
     ),
     ("settings", &["api-machinery", "api-client", "field-support", "host"]),

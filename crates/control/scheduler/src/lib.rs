@@ -4,6 +4,7 @@
 //!   [`profile`].
 //! - [`decide`] runs [`filter`] and [`score`] over the [`cache`]; [`preempt`] finds victims if no node is feasible,
 //!   and [`nominations`] keeps their capacity for the preemptor.
+//! - [`trial`] lets other components run the filters for pods that do not exist yet.
 //! - `wake` decides which unschedulable pods a change of the cluster may help.
 //! - `panics` and `quarantine` keep a pod that reaches a bug from stopping the others.
 //! - Plugins: [`node_match`] (taints, node affinity), [`fit`] (resources), [`inter_pod`] (affinity, topology spread),
@@ -39,6 +40,7 @@ mod scatter;
 pub mod scheduler;
 pub mod score;
 pub mod topology_index;
+pub mod trial;
 pub mod volumes;
 mod wake;
 mod writes;

@@ -27,6 +27,7 @@ use crate::resources::{Item, Resources, WatchedKind};
 use crate::wiring::{self, Cache, Workers};
 use graph::{Affected, Graph};
 use owners::AbsentOwners;
+pub use plan::is_collected_without;
 
 /// The number of concurrent reconciles.
 const WORKERS: usize = 8;

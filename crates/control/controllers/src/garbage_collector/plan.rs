@@ -119,6 +119,13 @@ pub fn decide(object: &ObjectMeta, owner_states: &[OwnerState], dependents: &[De
     Action::Delete { propagation: propagation(object), unblock: false }
 }
 
+/// Whether an object would be deleted once the owners that `are_gone` are, if its others exist.
+pub fn is_collected_without(object: &ObjectMeta, are_gone: &dyn Fn(&OwnerReference) -> bool) -> bool {
+    let state = |owner| if are_gone(owner) { OwnerState::Absent } else { OwnerState::Present };
+    let states = Vec::from_iter(owners(object).iter().map(state));
+    matches!(decide(object, &states, &[]), Action::Delete { .. })
+}
+
 fn decide_deleting(object: &ObjectMeta, dependents: &[Dependent]) -> Action {
     match propagation(object) {
         None => Action::Nothing,

@@ -7,6 +7,7 @@
 //! A name is reused only after its pod object is deleted, so a terminating pod on an unreachable node is not replaced.
 //! Pod GC force-deletes it if the node is out of service.
 
+pub mod forecast;
 mod identity;
 mod plan;
 mod retention;

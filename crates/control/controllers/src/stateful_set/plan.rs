@@ -137,11 +137,11 @@ pub(crate) fn batch_of(set: &StatefulSet, action: &Action) -> Option<u32> {
     if is_replica && is_parallel(set) { Some((index + 1).ilog2()) } else { None }
 }
 
-fn is_parallel(set: &StatefulSet) -> bool {
+pub(super) fn is_parallel(set: &StatefulSet) -> bool {
     set.spec.pod_management_policy.as_deref() == Some("Parallel")
 }
 
-fn replicas(set: &StatefulSet) -> i32 {
+pub(super) fn replicas(set: &StatefulSet) -> i32 {
     set.spec.replicas.unwrap_or(1).max(0)
 }
 

@@ -15,6 +15,7 @@ mod relations;
 mod scale;
 mod scores;
 mod stories;
+mod trial;
 mod volumes;
 mod waking;
 mod world;

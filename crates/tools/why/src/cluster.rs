@@ -52,7 +52,9 @@ const LASTING_PROBLEMS: [LastingProblem; 8] = [
     LastingProblem {
         problem: problem::REPOSITORY_SNAPSHOT_FAILED,
         what: "its server cannot keep snapshots of the cluster in the volume repository",
-        fix: "Check the repository of --volume-backup-repository. The server tries again within ten minutes, and with each backup.",
+        fix: "If the message says that this cluster only reads the repository, that is right for a rehearsal: take it over only if \
+              the other cluster is gone for good. Otherwise check the repository of --volume-backup-repository. The server tries \
+              again within ten minutes, and with each backup.",
     },
     LastingProblem {
         problem: problem::BACKUPS_UNSEALED,

@@ -29,6 +29,7 @@ mod addresses;
 mod admission;
 mod advice;
 mod autoscalers;
+pub mod backup_state;
 mod cause_kind;
 mod changes;
 mod cluster;

@@ -37,8 +37,9 @@ pub fn pvcs_without_data(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
     let mut causes = Vec::new();
     for used in volumes::pvcs_of(pod).iter().take(MAX_PARTS) {
         let Some(claim) = pvc_named(snapshot, &used.claim) else { continue };
-        if let Some(cause) = missing_data::cause(snapshot, claim) {
-            let cause = Cause::step(missing_data::STATE, vec![cause]);
+        let loss = missing_data::causes(snapshot, claim);
+        if !loss.is_empty() {
+            let cause = Cause::step(missing_data::STATE, loss);
             causes.push(cause.about(text!("PersistentVolumeClaim {}", used.claim)));
         }
     }

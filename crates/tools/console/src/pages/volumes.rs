@@ -1,8 +1,9 @@
 //! The state of local-path volumes, in the table of PVCs and on the page of one.
 
 use maud::{Markup, html};
-use pod_rules::volume_status::{Action, Protection};
+use pod_rules::volume_status::{Action, Failure, Protection, Status};
 use serde_json::Value;
+use why::backup_state::{Flaw, flaws};
 
 use crate::cluster::entry::{Health, State};
 use crate::cluster::volume::{self, VolumeSummary};
@@ -50,11 +51,13 @@ fn last_backup(view: &View<'_>, volume: &VolumeSummary) -> Markup {
     html! {
         @match (volume.last_backup, volume.protection) {
             (Some(time), _) => { (widgets::time_ago(view, time)) }
+            (None, _) if volume.is_unlisted => { "Unknown" }
             (None, Protection::Off) => { span.muted { "Off" } }
             (None, Protection::Excluded) => { span.muted { "Excluded" } }
+            (None, Protection::Scheduled) if volume.problem.is_some() => { "None" }
             (None, Protection::Scheduled) => { "None yet" }
         }
-        @if volume.is_failing { " " (State::new(Health::Broken, "Failing")) }
+        @if let Some(problem) = volume.problem { " " (State::new(Health::Broken, problem)) }
     }
 }
 
@@ -71,6 +74,30 @@ fn activity(action: Action) -> State {
     State::new(Health::Changing, text)
 }
 
+fn flaw_fact(view: &View<'_>, status: &Status, flaw: Flaw<'_>) -> Markup {
+    let dated = |Failure { time, message }: &Failure| {
+        html! { (widgets::time_ago(view, time.as_second())) ": " (widgets::quotation(message)) }
+    };
+    let found = html! { @if let Some(damage) = &status.health.damage { " Found " (dated(damage)) } };
+
+    match flaw {
+        Flaw::Unreadable(failure) => fact(
+            "Repository unreadable",
+            &html! { "Since " (dated(failure)) " It may have other backups than those listed." },
+        ),
+        Flaw::LatestDamaged => fact("Damage", &html! { "The latest backup cannot be restored." (found) }),
+        Flaw::EarlierDamaged(count) => {
+            fact("Damage", &html! { (count) " of the earlier backups cannot be restored." (found) })
+        }
+        Flaw::BackupFailed(failure) => fact("Backup failed", &dated(failure)),
+        Flaw::CheckFailed(failure) => fact("Check failed", &dated(failure)),
+        Flaw::LeftOut(paths) => fact("Mounts left out", &widgets::quotation(&paths.join(", "))),
+        Flaw::Repaired(_) => {
+            fact("Repaired damage", &html! { "Have the repository's disk or bucket checked." (found) })
+        }
+    }
+}
+
 /// Nothing for a PVC without a local-path volume. Its users can write the status, so every string of it is quoted.
 pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
     let Some(status) = volume::status(claim) else { return html! {} };
@@ -79,9 +106,7 @@ pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
     let facts = html! {
         dl.facts.wide {
             @for (name, field) in &COLUMNS[..3] { (fact(name, &cell(view, Some(&summary), *field))) }
-            @if let Some(failure) = &status.backup_failure {
-                (fact("Backup failed", &html! { (widgets::time_ago(view, failure.time.as_second())) ": " (widgets::quotation(&failure.message)) }))
-            }
+            @for flaw in flaws(&status) { (flaw_fact(view, &status, flaw)) }
             @if let Some(current) = &status.activity {
                 (fact("Activity", &html! {
                     (activity(current.action)) " " (widgets::quotation(&current.step))
@@ -95,7 +120,7 @@ pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
     let backups = html! {
         @for backup in status.backups.iter().rev().take(MAX_ROWS) {
             tr {
-                td { (widgets::object_name(&backup.id)) }
+                td { (widgets::object_name(&backup.id)) @if backup.is_damaged { " " (State::new(Health::Broken, "Damaged")) } }
                 td { (widgets::time_ago(view, backup.time.as_second())) }
                 td { (format_size(backup.bytes)) }
             }

@@ -284,7 +284,11 @@ async fn a_local_volume_shows_its_state_in_the_list_and_on_its_page() {
         |hours| api_machinery::clock::Clock::system().now() - jiff::SignedDuration::from_hours(hours);
     let status = json!({
         "node": "node-2", "usedBytes": 3_u64 << 30, "protection": "Scheduled",
-        "backups": [{"id": "0a1b2c3d", "time": hours_ago(30), "bytes": 1}],
+        "backups": [{"id": "0a1b2c3d", "time": hours_ago(30), "bytes": 1}, {"id": "4e5f", "time": hours_ago(12), "bytes": 1, "damaged": true}],
+        "health": {
+            "damage": {"time": hours_ago(10), "message": "a pack is missing"}, "leftOut": ["<b id=mount>"],
+            "maintenanceFailure": {"time": hours_ago(8), "message": "the index is locked"},
+        },
         "backupFailure": {"time": hours_ago(9), "message": "<b id=injected> is unreadable"},
         "activity": {"request": "1", "action": "Move", "step": "copying the last changes", "holdsPods": true},
     });
@@ -307,7 +311,7 @@ async fn a_local_volume_shows_its_state_in_the_list_and_on_its_page() {
     });
 
     let list = render_with(&cluster, "/resources/persistentvolumeclaims", "node-2").await;
-    for expected in ["3.0 GiB", "30h ago", "Failing", "Moving"] {
+    for expected in ["3.0 GiB", "30h ago", "Damaged", "Moving"] {
         assert!(list.contains(expected), "{expected}: {list}");
     }
 
@@ -315,6 +319,14 @@ async fn a_local_volume_shows_its_state_in_the_list_and_on_its_page() {
     for expected in
         ["3.0 GiB", "0a1b2c3d", "9h ago", "is unreadable", "copying the last changes", "Its pods wait"]
     {
+        assert!(page.contains(expected), "{expected}: {page}");
+    }
+    for expected in [
+        "The latest backup cannot be restored",
+        "a pack is missing",
+        "the index is locked",
+        "Mounts left out",
+    ] {
         assert!(page.contains(expected), "{expected}: {page}");
     }
     assert!(!page.contains("<b id"), "{page}");

@@ -34,7 +34,8 @@ const FIRST_KINDS: [&str; 9] = [
 ];
 /// This comes last, because a new quota refuses objects until its usage is counted.
 const LAST_KIND: &str = "ResourceQuota";
-const PVC_MISSING: &str = "no workload is recreated while a PVC is missing; repeat the command, with --force to accept empty volumes";
+const PVC_MISSING: &str = "no workload is recreated while a PVC is missing; restore it from a backup with `skiff volume \
+    restore`, or else repeat the command with --force to accept empty volumes";
 
 /// The last deletion of a namespace.
 struct Deletion {

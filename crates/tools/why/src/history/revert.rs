@@ -15,6 +15,7 @@ use super::{bindings, text, undo};
 use crate::command::print;
 use crate::diff;
 use crate::hazards::{self, Hazard};
+use crate::remedy::select_cluster;
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
@@ -280,10 +281,17 @@ async fn create(
                 warnings.push(format!("it gets a new, empty volume, since {error:#}"));
                 bindings::remove_keys(&mut object, "/spec", &["volumeName"]);
             }
-            Err(error) => bail!(
-                "{}: {error:#}. With --force, `skiff history` recreates it with an empty volume",
-                failed()
-            ),
+            Err(error) => {
+                let restore =
+                    volume.restore_command().map(|line| select_cluster(line, &target.cluster_flags));
+                let backup =
+                    restore.map(|line| format!(" To create it from its latest backup, run `{line}`."));
+                bail!(
+                    "{}: {error:#}.{} With --force, `skiff history` recreates it with an empty volume",
+                    failed(),
+                    backup.unwrap_or_default()
+                )
+            }
         }
     }
     warnings.extend(bindings::release(target, version, &mut object).await.with_context(failed)?);

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::meta;
+use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
 use pod_rules::deleted_volumes::{self, Report};
 use pod_rules::local_path::PROVISIONER;
-use pod_rules::volume_status::{REQUEST, Request, STATUS, Status};
+use pod_rules::volume_status::{Protection, REQUEST, Request, Status};
 use pod_rules::volumes::{self, SELECTED_NODE};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -16,6 +17,7 @@ use tokio::time::Instant;
 use super::bindings::{self, ANNOTATIONS, PVC_BINDING_ANNOTATIONS, RECREATED_FROM};
 use super::target::{Target, quote_refusal, read_optional, status_code};
 use super::timeline::Entry;
+use crate::backup_state::{self, Restorable};
 use crate::hazards;
 use crate::reader::ResourcePath;
 
@@ -34,7 +36,7 @@ pub fn is_ephemeral(pvc: &Value) -> bool {
 }
 
 fn status(pvc: &Value) -> Status {
-    meta::annotation(pvc, STATUS).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    backup_state::status(pvc).unwrap_or_default()
 }
 
 /// Whether the PVC was created by a revert that was interrupted, and has not got its files.
@@ -141,6 +143,26 @@ impl DeletedVolume {
         Some(DeletedVolume { node, last })
     }
 
+    /// The command that creates the PVC from its latest backup, unless it is known to have none.
+    pub fn restore_command(&self) -> Option<ShellCommand> {
+        // One may have been taken since the status was written.
+        let status = status(&self.last);
+        if Restorable::of(&status) == Restorable::Nothing && status.protection != Protection::Scheduled {
+            return None;
+        }
+
+        let mut restore = ShellCommand::new("skiff volume restore")
+            .operand(meta::name(&self.last))
+            .in_namespace(self.last.str_at("/metadata/namespace"))
+            .option("--size", self.last.str_at("/spec/resources/requests/storage"));
+        if let Some(class) =
+            self.last["spec"]["storageClassName"].as_str().filter(|class| *class != "local-path")
+        {
+            restore = restore.option("--storage-class", class);
+        }
+        Some(restore)
+    }
+
     /// Creates the PVC `object` and waits until it has the files. If it does not get them, it is deleted again.
     pub async fn bring_back(&self, target: &Target, object: &Value, is_dry_run: bool) -> Result<()> {
         let namespace =
@@ -217,7 +239,7 @@ async fn wait_until_gone(target: &Target) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use pod_rules::volume_status::Action;
+    use pod_rules::volume_status::{Action, STATUS};
 
     use super::*;
 
@@ -241,6 +263,21 @@ mod tests {
         assert_eq!(node(pvc(json!({volumes::PROVISIONER: "csi.example.com", SELECTED_NODE: "n1"}))), None);
         assert_eq!(node(json!({"metadata": {"annotations": provisioned}})), None);
         assert_eq!(node(ephemeral), None);
+    }
+
+    #[test]
+    fn a_restore_is_suggested_unless_the_pvc_is_known_to_have_no_backup() {
+        let command = |status: &str| {
+            let metadata = json!({"name": "db", "namespace": "shop", "annotations": {STATUS: status}});
+            let spec = json!({"volumeName": "pvc-1", "resources": {"requests": {"storage": "1Gi"}}});
+            let deleted = DeletedVolume::of_last_state(json!({"metadata": metadata, "spec": spec}));
+            deleted.expect("a volume").restore_command().map(|line| line.to_string())
+        };
+
+        let expected = Some("skiff volume restore db -n shop --size 1Gi");
+        assert_eq!(command(r#"{"node": "a", "protection": "Scheduled"}"#).as_deref(), expected);
+        assert_eq!(command(r#"{"node": "a", "isUnlisted": true}"#).as_deref(), expected);
+        assert_eq!(command(r#"{"node": "a"}"#), None);
     }
 
     #[test]

@@ -1,15 +1,20 @@
 //! Chooses a node to which a volume could be moved or restored.
 
+use api_client::ObjectKey;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
+use pod_rules::partial::PartialPod;
 use pod_rules::volume_usage::Usage;
 use pod_rules::{local_path, status, taints, volume_status, volumes};
+use scheduler::profile::Profiles;
+use scheduler::trial::{self, Newcomer};
+use small_code::StableSort as _;
 
 use super::{name, namespace};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, pvc_named, uses_pvc};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, owned_by, pvc_named, uses_pvc};
 use crate::{node_state, scheduler_cache};
 
-/// A healthy node other than `from` that could hold the volume, and run its pod if that is known.
+/// A healthy node other than `from` that could hold the volume, and run its pods if those are known.
 pub fn choose<'a>(
     snapshot: &'a ClusterSnapshot,
     claim: &PersistentVolumeClaim,
@@ -22,22 +27,58 @@ pub fn choose<'a>(
         return None;
     }
 
-    let users = snapshot.pods.iter().filter(|pod| {
+    let mut users = Vec::from_iter(snapshot.pods.iter().map(|pod| &**pod));
+    users.retain(|pod| {
         pod.metadata.namespace.as_deref() == Some(namespace(claim)) && uses_pvc(pod, name(claim))
     });
-    let Some(pod) = users.min_by_key(|pod| !status::is_active(*pod)) else {
+    let Some(first) = users
+        .iter()
+        .copied()
+        .min_by_key(|pod| (!status::is_active(*pod), status::node_name(*pod).is_empty()))
+    else {
         return candidates.into_iter().find(|node| !has_hard_taint(node)).map(node_name);
     };
 
-    let (unbound, other_homes) = without_local_volumes(snapshot, pod, name(claim));
-    let rejected = scheduler_cache::rejecting_nodes(snapshot, &unbound)?;
-    candidates.retain(|node| !rejected.iter().any(|name| name == node_name(node)));
+    let mut cache = scheduler_cache::build_cache(snapshot).ok()?;
+    for pod in &users {
+        cache.remove_pod(&ObjectKey::of(*pod));
+    }
+    // Further replicas that wait may never have fitted.
+    users.retain(|pod| {
+        std::ptr::eq(*pod, first) || (status::is_active(*pod) && !status::node_name(*pod).is_empty())
+    });
+    users.truncate(MAX_PARTS);
 
-    // A pod's volumes must end up together.
-    candidates
-        .into_iter()
-        .map(node_name)
-        .min_by_key(|name| (!other_homes.iter().any(|home| home == name), *name))
+    // A pod's local-path volumes must end up together, wherever they are now.
+    let home_of = |claim: &str| Some(volume_status::status(pvc_named(snapshot, claim)?)?.node);
+    let homes = Vec::from_iter(
+        volumes::pvcs_of(first).iter().take(MAX_PARTS).filter_map(|used| home_of(&used.claim)),
+    );
+    let is_movable = |other: &str| other == name(claim) || home_of(other).is_some();
+
+    let mut successors = Vec::new();
+    for pod in users {
+        successors.push(Newcomer::new(successor(snapshot, pod)?, &Profiles::default(), &is_movable));
+    }
+    let successors = Vec::from_iter(&successors);
+
+    let mut names = Vec::from_iter(candidates.into_iter().map(node_name));
+    names.stable_sort_by_key(|name| (!homes.iter().any(|home| home == name), *name));
+    names.into_iter().find(|name| trial::fit_together(&mut cache, &successors, name).is_ok())
+}
+
+/// The pod once more, with a node only if its owner's template names one.
+fn successor(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<PartialPod> {
+    let is_owner = |uid: Option<&str>| uid.is_some_and(|uid| owned_by(&pod.metadata, uid));
+    let replica_set = snapshot.replica_sets.iter().find(|set| is_owner(set.metadata.uid.as_deref()));
+    let workload = snapshot.workloads.iter().find(|workload| is_owner(workload["metadata"]["uid"].as_str()));
+    let pinned = replica_set
+        .and_then(|set| set.spec.template.as_ref()?.spec.as_ref()?.node_name.as_deref())
+        .or_else(|| workload?.pointer("/spec/template/spec/nodeName")?.as_str());
+
+    let mut successor = PartialPod::try_from(pod).ok()?;
+    successor.spec.get_or_insert_default().node_name = pinned.map(str::to_owned);
+    Some(successor)
 }
 
 fn node_name(node: &Node) -> &str {
@@ -62,26 +103,4 @@ fn can_take(node: &Node, bytes: u64) -> bool {
 fn has_hard_taint(node: &Node) -> bool {
     let mut all = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     all.any(|taint| [taints::NO_SCHEDULE, taints::NO_EXECUTE].contains(&taint.effect.as_str()))
-}
-
-/// The pod as if its local-path volumes could be anywhere, and the nodes that have those volumes now.
-fn without_local_volumes(snapshot: &ClusterSnapshot, pod: &Pod, moved: &str) -> (Pod, Vec<String>) {
-    let mut homes = Vec::new();
-    let mut movable = vec![moved.to_owned()];
-    for used in volumes::pvcs_of(pod).into_iter().take(MAX_PARTS) {
-        if let Some(status) = pvc_named(snapshot, &used.claim).and_then(volume_status::status) {
-            homes.push(status.node);
-            movable.push(used.claim);
-        }
-    }
-
-    let mut unbound = Pod { status: None, ..pod.clone() };
-    let spec = unbound.spec.get_or_insert_default();
-    spec.node_name = None;
-    spec.volumes.get_or_insert_default().retain(|volume| {
-        let named = volume.persistent_volume_claim.as_ref().map(|source| source.claim_name.clone());
-        let pod_name = pod.metadata.name.as_deref().unwrap_or_default();
-        !movable.contains(&named.unwrap_or_else(|| volumes::ephemeral_name(pod_name, &volume.name)))
-    });
-    (unbound, homes)
 }

@@ -1,8 +1,8 @@
 //! Explains local-path volumes, from what their nodes and the volume controller report.
 //!
 //! `disk` finds those that fill a disk, `backups` those that are unprotected, and `stranded` those that a pod cannot get to.
-//! `destination` chooses the node that their remedies name. A PVC's users can write its status, so that never puts a word into
-//! a command.
+//! `destination` chooses the node that their remedies name. A PVC's users can write its status, so that puts nothing but a
+//! backup's hexadecimal ID into a command.
 
 pub mod backups;
 mod destination;
@@ -33,7 +33,7 @@ pub fn extend_diagnosis(
     causes.extend(disk::claim_cause(snapshot, claim));
     if let Some(status) = volume_status::status(claim) {
         causes.extend(stranded::claim_cause(snapshot, claim));
-        causes.extend(backups::problem(snapshot, claim, &status));
+        causes.extend(backups::problems(snapshot, claim, &status));
         if let Some(activity) = &status.activity {
             let what = text!("a {} is in progress: {}", activity.action.name(), Quoted::new(&activity.step));
             causes.push(Cause::new(what).note());

@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use pod_rules::volume_status::{self, Action, Status};
 use pod_rules::{status, volumes};
 
-use super::{backups, command, destination, label, name, namespace};
+use super::backups::{self, Offer};
+use super::{command, destination, label, name, namespace};
 use crate::advice::{Name, advice};
 use crate::cause_kind::CauseKind;
 use crate::explanation::Cause;
@@ -62,19 +63,27 @@ pub fn claim_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) ->
     cause(snapshot, claim, waiting.any(|pod| uses_pvc(pod, name(claim))))
 }
 
+pub fn is_node_lost(snapshot: &ClusterSnapshot, name: &str) -> bool {
+    match node_named(snapshot, name) {
+        Some(node) => node_state::readiness(node) == "Unknown",
+        None => !name.is_empty() && snapshot.has_listed("nodes"),
+    }
+}
+
 /// Only a cluster with the volume controller has statuses, and can follow this advice.
 fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, has_waiting_pod: bool) -> Option<Cause> {
     let status = volume_status::status(claim)?;
-    let is_leaving = status.activity.as_ref().is_some_and(|activity| activity.action != Action::Backup);
+    let action = status.activity.as_ref().map(|activity| activity.action);
+    let is_leaving = matches!(action, Some(Action::Move | Action::Restore));
     if !volumes::is_bound(claim) || status.node.is_empty() {
         return None;
     }
 
-    let node = node_named(snapshot, &status.node);
-    let (state, is_lost) = match node {
-        None if snapshot.has_listed("nodes") => ("no longer exists", true),
-        Some(node) if node_state::readiness(node) == "Unknown" => ("is unreachable", true),
-        Some(node) if node_state::is_cordoned(node) && has_waiting_pod => ("is cordoned", false),
+    let is_lost = is_node_lost(snapshot, &status.node);
+    let state = match node_named(snapshot, &status.node) {
+        None if is_lost => "no longer exists",
+        Some(_) if is_lost => "is unreachable",
+        Some(node) if node_state::is_cordoned(node) && has_waiting_pod => "is cordoned",
         _ => return None,
     };
     let what = text!("its data is on node {}, which {}", status.node, Text::from(state));
@@ -113,7 +122,10 @@ fn offer_restore(
     status: &Status,
     what: Text,
 ) -> Cause {
-    let Some(age) = backups::last_age(snapshot, status) else {
+    let bytes = status.newest_sound_backup().map(|backup| backup.bytes);
+    let to = destination::choose(snapshot, claim, &status.node, bytes);
+    let Some(Offer { what: backup, restore, is_for_all }) = backups::offer(snapshot, claim, status, to)
+    else {
         let is_deleted = node_named(snapshot, &status.node).is_none();
         return Cause::new(text!("{}, and it has no backup", what)).fix(if is_deleted {
             "Bring that node back with its disk, under the same name. Only if the data is lost for good, delete the PVC and its \
@@ -123,11 +135,17 @@ fn offer_restore(
         });
     };
 
-    let cause = Cause::new(text!("{}; it was last backed up {} ago", what, age));
-    match destination::choose(snapshot, claim, &status.node, status.backups.last().map(|backup| backup.bytes)) {
-        Some(node) => cause
+    let cause = Cause::new(text!("{}; {}", what, backup));
+    let Some(restore) = restore else {
+        return cause.fix("Bring that node back. If it is lost, restic alone restores those files of a backup that are intact.");
+    };
+    match to {
+        Some(_) if is_for_all => cause
+            .fix("Bring that node back. Only if it is lost, restore the backups, which lack later changes, of all volumes whose data is missing. Without -n, this covers all namespaces")
+            .command(Effect::MayFix, restore),
+        Some(_) => cause
             .fix("Bring that node back. Only if it is lost, restore the backup, which lacks later changes.")
-            .command(Effect::MayFix, command(Action::Restore, claim).option("--to", node)),
+            .command(Effect::MayFix, restore),
         None => cause.fix(advice!(
             "Bring that node back. If it is lost, add one that can run the pod, and run `skiff volume restore {} -n {} --to NODE`.",
             Name::new(name(claim)),

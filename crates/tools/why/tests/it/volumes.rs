@@ -256,21 +256,112 @@ async fn a_failing_backup_is_not_why_a_pod_waits_but_a_move_is() {
     assert!(!text.contains("nodes are available"), "{text}");
 }
 
-#[tokio::test]
-async fn a_backup_is_offered_before_an_empty_volume() {
-    let mut volume = photos(backed_up());
+fn without_data(status: Value) -> [Value; 2] {
+    let mut volume = photos(status);
     volume[0]["status"]["conditions"] = json!([{
         "type": "skiff.dev/DataMissing", "status": "True", "reason": "DirectoryMissing", "message": "gone",
         "lastTransitionTime": hours_ago(1),
     }]);
+    volume
+}
+
+fn backup(id: &str, hours: i64, is_damaged: bool) -> Value {
+    json!({"id": id, "time": hours_ago(hours), "bytes": 1, "damaged": is_damaged})
+}
+
+#[tokio::test]
+async fn a_backup_that_exists_or_may_exist_is_offered_before_an_empty_volume() {
     let mut pod = gallery();
     pod["spec"]["nodeName"] = "a".into();
-    let api = api(volume, &[node("a"), pod]);
+    let failure = json!({"time": hours_ago(2), "message": "denied"});
+    let restore = ": skiff volume restore photos -n shop\n";
 
-    for object in ["pod/gallery", "pvc/photos"] {
-        let expected =
-            ["last backed up 3 h ago", ": skiff volume restore photos -n shop\n", "accept an empty volume"];
-        assert_says(&why(&api, "shop", object).await, &expected);
+    for (status, state, remedy) in [
+        (backed_up(), "last backed up 3 h ago", restore),
+        (json!({"isUnlisted": true}), "it may have backups", restore),
+        (json!({"health": {"listingFailure": failure}}), "it may have backups", restore),
+        (
+            json!({"backups": [backup("0a", 9, false), backup("0b", 3, true)]}),
+            "not is 9 h old",
+            "-n shop --backup 0a\n",
+        ),
+        (
+            json!({"backups": [backup("0a --force", 9, false), backup("0b", 3, true)]}),
+            "9 h old",
+            "--backup ID\n",
+        ),
+        (
+            json!({"backups": [backup("0b", 3, true)]}),
+            "all of its backups are damaged",
+            "restic alone restores",
+        ),
+    ] {
+        let api = api(without_data(status), &[node("a"), pod.clone()]);
+        for object in ["pod/gallery", "pvc/photos"] {
+            let text = why(&api, "shop", object).await;
+            let (before, after) = text.split_once("accept an empty volume").expect(&text);
+            assert_says(before, &[state, remedy]);
+            assert_says(after, &["kubectl annotate pvc photos"]);
+        }
+    }
+
+    let text = why(&api(without_data(json!({})), &[node("a"), pod.clone()]), "shop", "pvc/photos").await;
+    assert!(text.contains("accept an empty volume") && !text.contains("volume restore"), "{text}");
+
+    let videos = without_data(backed_up()).map(|object| {
+        serde_json::from_str::<Value>(&object.to_string().replace("photos", "videos")).expect("JSON")
+    });
+    let both = api(without_data(backed_up()), &[&[node("a"), pod], &videos[..]].concat());
+    assert_says(&why(&both, "shop", "pvc/photos").await, &[": skiff volume restore --all -n shop\n"]);
+}
+
+#[tokio::test]
+async fn backups_that_cannot_be_trusted_are_a_problem() {
+    let failure = json!({"time": hours_ago(2), "message": "the reason"});
+    let (sound, damaged) = (backup("0a", 9, false), backup("0b", 3, true));
+    for (backups, health, is_problem, expected) in [
+        (
+            json!([sound, damaged]),
+            json!({"damage": failure}),
+            true,
+            ["latest backup is damaged", "the reason", "volume backup photos"],
+        ),
+        (
+            json!([damaged, sound]),
+            json!({"damage": failure}),
+            true,
+            ["of 1 of its earlier", "the reason", "volume list photos"],
+        ),
+        (
+            json!([sound]),
+            json!({"damage": failure}),
+            false,
+            ["since repaired", "the reason", "disk or bucket"],
+        ),
+        (
+            json!([sound]),
+            json!({"listingFailure": failure}),
+            true,
+            ["unreadable for 2 h", "the reason", "--volume-backup-repository"],
+        ),
+        (
+            json!([sound]),
+            json!({"maintenanceFailure": failure}),
+            true,
+            ["check of its backups", "the reason", "volume check photos"],
+        ),
+        (json!([sound]), json!({"leftOut": ["media"]}), true, ["leave out", "media", "Unmount"]),
+    ] {
+        let api = api(
+            photos(json!({"protection": "Scheduled", "backups": backups, "health": health})),
+            &[node("a")],
+        );
+        let text = why(&api, "shop", "pvc/photos").await;
+        assert_says(&text, &["last backed up 9 h ago"]);
+        assert_says(&text, &expected);
+
+        let found = explain_unhealthy(&api, None).await.expect("an overview");
+        assert_eq!(!found.is_empty(), is_problem, "{text}");
     }
 }
 
@@ -294,6 +385,10 @@ async fn a_volume_of_a_lost_node_is_restored_if_it_has_a_backup() {
                 &text,
                 &[state, "last backed up 3 h ago", ": skiff volume restore photos -n shop --to b\n"],
             );
+
+            let text = why(&api(photos(json!({"isUnlisted": true})), &objects), "shop", object).await;
+            assert_says(&text, &["it may have backups", ": skiff volume restore photos -n shop --to b\n"]);
+            assert!(!text.contains("empty volume"), "{text}");
 
             let text = why(&api(photos(json!({})), &objects), "shop", object).await;
             assert!(text.contains("it has no backup") && !text.contains("skiff volume"), "{text}");

@@ -47,7 +47,7 @@ pub const FILES_MISSING: &str = "the volume's directory is another one than befo
 /// The limit on an error's text, which ends up in annotations and events.
 const MAX_ERROR_CHARACTERS: usize = 900;
 
-/// It names no path: the node takes those from the PV.
+/// It names no path to read or write: the node takes those from the PV.
 #[derive(Serialize, Deserialize)]
 pub struct Order {
     pub volume: String,
@@ -65,6 +65,8 @@ pub enum Step {
     Backup(BackupOrder),
     /// Report what the volume holds.
     Measure,
+    /// Report the size of the largest copy for which [`Step::Prepare`] would find space at this path. Nothing is opened there.
+    MeasureSpace { path: String },
     /// Create the directory of the new copy, if its disk has room for this much.
     Prepare { bytes: u64 },
     /// Fill that directory from a snapshot.

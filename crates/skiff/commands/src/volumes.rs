@@ -54,5 +54,6 @@ pub fn controller_config(flags: &ServerFlags) -> Result<Option<Config>> {
         server: flags.node.name()?,
         snapshots: None,
         writer: None,
+        profiles: Default::default(),
     }))
 }

@@ -35,7 +35,7 @@ pub enum VolumeCommand {
     Backup(Claim),
     /// Bring back a backup; the volume's pods are restarted, and its files are kept beside it
     Restore(RestoreFlags),
-    /// Move a volume to another node; its pods are stopped only for the last changes
+    /// Move a volume, or all of a node, to another node; its pods are stopped only for the last changes
     Move(MoveFlags),
     /// Read all backups of a volume now, and repair and prune them; fails if one is damaged
     Check(Claim),
@@ -86,7 +86,7 @@ pub struct Claim {
 /// Overrides the checks before a restore or a move.
 #[derive(Args)]
 pub struct Force {
-    /// Go on although a pod has no controller, is a Job's or could not start on the node, or the disk seems too small
+    /// Go on although a pod has no controller, is a Job's or could not start again, or the disk seems too small
     #[arg(long)]
     force: bool,
 }
@@ -134,7 +134,9 @@ pub async fn run(
         VolumeCommand::Purge(claim) => {
             deleted::purge(&context, namespace, &claim.pvc, claim.id.as_deref()).await
         }
-        VolumeCommand::Move(flags) => moving::run(&context, namespace, flags, request(Action::Move)).await,
+        VolumeCommand::Move(flags) => {
+            moving::run(&context, namespace, is_namespace_given, flags, request(Action::Move)).await
+        }
         VolumeCommand::Restore(flags) => {
             restoring::run(&context, namespace, flags, request(Action::Restore)).await
         }

@@ -16,6 +16,7 @@ use pod_rules::volume_record::Record;
 use pod_rules::volumes::annotation;
 
 use super::cluster_snapshots::ClusterSnapshots;
+use super::placement::Destinations;
 use super::plan::View;
 use super::{BackupSettings, Config};
 use crate::repository::Repositories;
@@ -38,6 +39,7 @@ pub struct Environment {
     pub unlisted: Mutex<BTreeSet<String>>,
     /// When the repository last refused a write.
     pub repository_full: Mutex<Option<Timestamp>>,
+    pub destinations: Destinations,
 }
 
 impl Environment {

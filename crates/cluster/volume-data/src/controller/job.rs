@@ -299,7 +299,7 @@ impl Job {
     }
 
     /// Ends the operation, if the job has begun one, and lets pods have the volume where it was.
-    async fn record_failure(
+    pub async fn record_failure(
         &self,
         request: &str,
         action: Action,
@@ -307,7 +307,11 @@ impl Job {
         claim: Option<&PersistentVolumeClaim>,
     ) -> Result<()> {
         let volume = self.read().await?;
-        if matches!(volume.record().phase(), Phase::Held | Phase::Switching) {
+        if self.follow_companions(&volume).boxed().await? {
+            return Ok(());
+        }
+        let was_held = matches!(volume.record().phase(), Phase::Held | Phase::Switching);
+        if was_held {
             self.wait_for_stopping_pods(&place_of(volume.object())?.node).await?;
         }
 
@@ -330,6 +334,9 @@ impl Job {
             if let Some(claim) = claim {
                 self.report(claim, EventType::Warning, action, message);
             }
+        }
+        if was_held && self.slot.may_have_stopped_pods() {
+            self.return_pods(&place_of(volume.object())?.node).boxed().await?;
         }
         self.clean().await.map(drop)
     }

@@ -5,12 +5,15 @@
 
 mod backup;
 mod cluster_snapshots;
+mod companions;
 mod deleted_reports;
 mod environment;
+mod forecast;
 mod job;
 mod leftovers;
 mod maintenance;
 mod metrics;
+mod placement;
 mod plan;
 mod pods;
 mod record;
@@ -19,6 +22,7 @@ mod restore;
 mod session;
 mod slots;
 mod state;
+mod successors;
 mod take_over;
 mod target;
 mod turns;
@@ -89,6 +93,8 @@ pub struct Config {
     pub snapshots: Option<::backup::RepositorySnapshots>,
     /// `None` until the store is open.
     pub writer: Option<::backup::RepositoryWriter>,
+    /// The scheduler's, whose filters say where a volume's pods could run.
+    pub profiles: scheduler::profile::Profiles,
 }
 
 struct Controller {
@@ -126,6 +132,7 @@ pub async fn run(context: Context, config: Config) {
         outdated_requests: Default::default(),
         unlisted: Default::default(),
         repository_full: Default::default(),
+        destinations: Default::default(),
     });
     let controller = Arc::new(Controller { environment, claims, slots: Slots::new(queue.clone()) });
     controller.register_handlers(&queue);

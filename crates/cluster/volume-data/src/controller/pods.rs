@@ -1,25 +1,32 @@
-//! The pods of a volume that is restored or moved: whether they survive that, and stopping them.
+//! Stops the pods of a volume that is restored or moved, and brings them back if that fails.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, ensure};
 use api_client::errors::is_outdated;
 use api_client::{Api, selector};
-use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
-use kube::api::{DeleteParams, ListParams, Preconditions};
-use pod_rules::status::{is_terminal, node_name, phase};
-use pod_rules::volume_data::reported_loss;
-use pod_rules::volume_status::{Action, Request, status};
-use pod_rules::volumes::pvcs_of;
-use pod_rules::{affinity, taints};
+use k8s_openapi::api::core::v1::{Binding, Node, ObjectReference, Pod};
+use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams, Preconditions};
+use pod_rules::partial::PartialPod;
+use pod_rules::resource_claims;
+use pod_rules::status::{is_active, is_terminal, node_name};
+use pod_rules::volumes::{is_bound, pvcs_of};
+use scheduler::trial::Newcomer;
 use tokio::time::Instant;
 
-use super::job::{Job, Objects};
+use super::forecast::read_tenants;
+use super::job::Job;
+use super::placement::read_cache;
+use super::successors::{Tenants, controller, uses_any};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a pod may take beyond its grace period.
 const STOP_MARGIN: Duration = Duration::from_mins(2);
 const MAX_GRACE_SECONDS: u64 = 3600;
+/// How long a controller may take to replace a pod that has stopped.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const CORDON_TAINT: &str = "node.kubernetes.io/unschedulable";
 
 fn name(pod: &Pod) -> &str {
     pod.metadata.name.as_deref().unwrap_or_default()
@@ -30,48 +37,27 @@ fn stop_timeout(pod: &Pod) -> Duration {
     Duration::from_secs(grace.unwrap_or(0).min(MAX_GRACE_SECONDS)) + STOP_MARGIN
 }
 
-fn has_controller(pod: &Pod) -> bool {
-    pod.metadata.owner_references.iter().flatten().any(|owner| owner.controller == Some(true))
+pub fn is_cordoned(node: &Node) -> bool {
+    node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
 }
 
-fn is_of_job(pod: &Pod) -> bool {
-    pod.metadata.owner_references.iter().flatten().any(|owner| owner.kind == "Job")
+fn uncordoned(node: &Node) -> Node {
+    let mut node = node.clone();
+    let spec = node.spec.get_or_insert_default();
+    spec.unschedulable = None;
+    spec.taints.get_or_insert_default().retain(|taint| taint.key != CORDON_TAINT);
+    node
 }
 
-/// A pod that waits for the volume's missing data gets it without being replaced, if that comes to its node.
-fn can_stay(pod: &Pod, claim: &PersistentVolumeClaim, target: &str) -> bool {
-    node_name(pod) == target && phase(pod) == "Pending" && reported_loss(claim).is_some()
+fn is_waiting(pod: &Pod) -> bool {
+    is_active(pod) && node_name(pod).is_empty()
 }
 
-/// Refuses what would lose a pod, or leave it without a node.
-fn check_pod(pod: &Pod, objects: &Objects, target: &Node) -> Result<()> {
-    let target_name = target.metadata.name.as_deref().unwrap_or_default();
-    let is_stopped = !node_name(pod).is_empty() && !can_stay(pod, &objects.claim, target_name);
-    let is_doomed = pod.metadata.deletion_timestamp.is_some();
-    ensure!(
-        has_controller(pod) || !is_stopped || is_doomed,
-        "pod {} would be deleted, and has no controller to create it again",
-        name(pod)
-    );
-    ensure!(
-        !is_of_job(pod) || !is_stopped || is_doomed,
-        "pod {} would be deleted, which its Job counts as a failure",
-        name(pod)
-    );
-
-    if target_name == objects.place.node {
-        return Ok(());
-    }
-    ensure!(
-        affinity::matches_required(pod, target),
-        "pod {} cannot run on node {target_name}, because of its node selector or affinity",
-        name(pod)
-    );
-    let node_taints = target.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    if let Some(taint) = taints::untolerated(pod, node_taints, &["NoSchedule", "NoExecute"]) {
-        bail!("pod {} does not tolerate the taint {} of node {target_name}", name(pod), taint.key);
-    }
-    Ok(())
+/// Whether a binding is all that a waiting pod needs from the scheduler.
+fn needs_only_node(pod: &Pod, tenants: &Tenants) -> bool {
+    pod.spec.as_ref().is_some_and(|spec| spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty))
+        && resource_claims::entries(pod).is_empty()
+        && pvcs_of(pod).iter().all(|used| tenants.claim(&used.claim).is_some_and(is_bound))
 }
 
 impl Job {
@@ -85,56 +71,14 @@ impl Job {
         Ok(pods)
     }
 
-    /// Returns the pods' other PVCs that are not on the target, and so keep them from starting there.
-    pub async fn check_pods(
-        &self,
-        objects: &Objects,
-        request: &Request,
-        target: &Node,
-    ) -> Result<Vec<String>> {
-        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client().clone(), &self.claim.namespace);
-        let mut left_behind = Vec::new();
-        let mut problem = None;
-        for pod in self.list_pods(&ListParams::default()).await? {
-            problem = problem.or(check_pod(&pod, objects, target).err());
-
-            for other in pvcs_of(&pod).into_iter().filter(|used| used.claim != self.claim.name) {
-                let node =
-                    claims.get_opt(&other.claim).await?.as_ref().and_then(status).map(|status| status.node);
-                if node.is_none_or(|node| node.is_empty() || Some(node) == target.metadata.name)
-                    || left_behind.contains(&other.claim)
-                {
-                    continue;
-                }
-                if request.action == Action::Move && !node_name(&pod).is_empty() {
-                    let text = format!(
-                        "pod {} would be down until its PVC {} is moved too",
-                        name(&pod),
-                        other.claim
-                    );
-                    problem = problem.or(Some(anyhow::Error::msg(text)));
-                }
-                left_behind.push(other.claim);
-            }
-        }
-
-        match problem {
-            Some(problem) if !request.force => bail!("{problem}; pass --force to go on"),
-            _ => Ok(left_behind),
-        }
-    }
-
-    /// Deletes the volume's pods on its node, and waits until they are gone. The volume is held, so no later pod gets it.
-    pub async fn stop_pods(&self, objects: &Objects, target: &str) -> Result<usize> {
-        let node = &objects.place.node;
-        let mut pods = self.list_pods(&selector::list_params(&selector::on_node(node))).await?;
-        pods.retain(|pod| !can_stay(pod, &objects.claim, target));
-        for pod in &pods {
+    /// Deletes pods of the volume's node, and waits until they are gone. The volume is held, so no later pod gets it.
+    pub async fn stop_pods(&self, pods: &[Pod], node: &str, target: &str) -> Result<()> {
+        for pod in pods {
             self.delete_pod(pod, None).await?;
         }
 
         let started = Instant::now();
-        for pod in &pods {
+        for pod in pods {
             // A dead node confirms nothing. Should it be running after all, it has only the copy that is given up.
             let is_node_lost = || node != target && !self.environment.is_node_ready(node);
             if self.wait_until_stopped(pod, started, &is_node_lost).await? {
@@ -148,7 +92,59 @@ impl Job {
             );
             self.delete_pod(pod, Some(0)).await?;
         }
-        Ok(pods.len())
+        Ok(())
+    }
+
+    /// Binds the successors of the pods that a failed move has deleted to their cordoned node. They could run on no other.
+    pub async fn return_pods(&self, node_name: &str) -> Result<()> {
+        let node = self.environment.ready_node(node_name).ok().filter(|node| is_cordoned(node));
+        let Some(node) = node else { return Ok(()) };
+
+        let deadline = Instant::now() + REPLACEMENT_TIMEOUT;
+        while Instant::now() < deadline
+            && !self.list_pods(&ListParams::default()).await?.iter().any(is_waiting)
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+
+        let (namespace, claims) = (&self.claim.namespace, std::slice::from_ref(&self.claim.name));
+        let tenants = read_tenants(self.client(), namespace).await?;
+        let mut cache = read_cache(&self.environment, &tenants, namespace, claims, "").await?;
+        cache.set_node(node_name, Arc::new(uncordoned(&node)));
+
+        let waiting = tenants.pods.iter().filter(|pod| is_waiting(pod) && uses_any(pod, claims));
+        for pod in waiting.filter(|pod| needs_only_node(pod, &tenants)) {
+            // It does not fit while another of its volumes is held, whose job then comes here too.
+            let newcomer =
+                Newcomer::new(PartialPod::try_from(pod)?, &self.environment.config.profiles, &|_| false);
+            if newcomer.place(&mut cache, node_name).is_ok() {
+                self.bind_pod(pod, node_name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn bind_pod(&self, pod: &Pod, node: &str) -> Result<()> {
+        let binding = Binding {
+            metadata: ObjectMeta {
+                name: pod.metadata.name.clone(),
+                uid: pod.metadata.uid.clone(),
+                ..ObjectMeta::default()
+            },
+            target: ObjectReference {
+                kind: Some("Node".to_owned()),
+                name: Some(node.to_owned()),
+                ..ObjectReference::default()
+            },
+        };
+        match self
+            .pods()
+            .create_subresource::<_, ()>("binding", name(pod), &PostParams::default(), &binding)
+            .await
+        {
+            Err(error) if is_outdated(&error) => Ok(()),
+            bound => Ok(bound?),
+        }
     }
 
     /// Waits for the pods that an operation has deleted before it failed. Their successors would otherwise share the files with them.
@@ -184,7 +180,7 @@ impl Job {
     pub async fn delete_stranded_pods(&self, node: &str) -> Result<()> {
         let grace = if self.environment.is_node_ready(node) { None } else { Some(0) };
         for pod in self.list_pods(&selector::list_params(&selector::on_node(node))).await? {
-            if has_controller(&pod) {
+            if controller(&pod.metadata).is_some() {
                 self.delete_pod(&pod, grace).await?;
             }
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use api_client::ObjectKey;
 use api_client::workqueue::WorkQueue;
 use offload::Mutex;
-use pod_rules::volume_status::Activity;
+use pod_rules::volume_status::{Activity, Request};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -20,6 +20,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const SCHEDULED_PROGRESS_INTERVAL: Duration = Duration::from_mins(1);
 /// How many waiting volumes try at once when a job ends. The first may be kept out by its node or namespace.
 const WOKEN_WAITERS: usize = 4;
+/// In place of a chore's name: another volume's job is waiting for this one, so none begins.
+const AWAITED: &str = "awaited";
+const AWAIT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Why a job ends early.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -71,6 +74,8 @@ struct Running {
     /// The progress that the PVC shows, and since when.
     shown: (Option<String>, Instant),
     stop: watch::Sender<Option<Stop>>,
+    /// After a restart, that is not known.
+    may_have_stopped_pods: bool,
 }
 
 #[derive(Default)]
@@ -112,15 +117,28 @@ impl Slots {
         // An interrupted job has had its turn.
         let has_turn =
             matches!(task, Task::Resume { .. }) || turns::has_turn(task.queue(), &Vec::from_iter(peers));
+        let is_awaited =
+            state.postponed.get(&(volume.to_owned(), AWAITED)).is_some_and(|until| *until > Instant::now());
         let waiter = (volume.to_owned(), task.queue());
-        if !has_turn || state.running.contains_key(volume) {
+        if !has_turn || is_awaited || state.running.contains_key(volume) {
             if !state.waiting.contains(&waiter) {
                 state.waiting.push(waiter);
             }
             return None;
         }
-        state.waiting.retain(|other| *other != waiter);
 
+        state.waiting.retain(|other| *other != waiter);
+        Some(self.insert(&mut state, volume, namespace, node, task))
+    }
+
+    fn insert(
+        self: &Arc<Self>,
+        state: &mut State,
+        volume: &str,
+        namespace: &str,
+        node: &str,
+        task: &Task,
+    ) -> Slot {
         let (stop, stopped) = watch::channel(None);
         let progress = Arc::<Progress>::default();
         let running = Running {
@@ -132,9 +150,10 @@ impl Slots {
             progress: progress.clone(),
             shown: (None, Instant::now()),
             stop,
+            may_have_stopped_pods: *task == Task::Undo,
         };
         state.running.insert(volume.to_owned(), running);
-        Some(Slot { slots: self.clone(), volume: volume.to_owned(), progress, stop: stopped })
+        Slot { slots: self.clone(), volume: volume.to_owned(), progress, stop: stopped }
     }
 
     /// `None` if the volume has no job. A job that only repairs has no activity to show.
@@ -182,6 +201,47 @@ impl Slots {
 }
 
 impl Slot {
+    /// Takes another volume of this namespace and node in this job's turn. `None` if a request has it.
+    pub async fn take_companion(&self, volume: &str, request: Request) -> Option<Slot> {
+        let awaited = (volume.to_owned(), AWAITED);
+        loop {
+            {
+                let mut state = self.slots.state.lock();
+                match state.running.get(volume) {
+                    Some(other) if other.task.queue() == Queue::Requests => return None,
+                    Some(other) if other.task.gives_way_to(request.action) => {
+                        other.stop.send_replace(Some(Stop::GivingWay));
+                    }
+                    Some(_) => {}
+                    None => {
+                        let own = state.running.get(&self.volume)?;
+                        let (namespace, node) = (own.namespace.clone(), own.node.clone());
+                        state.postponed.remove(&awaited);
+                        return Some(self.slots.insert(
+                            &mut state,
+                            volume,
+                            &namespace,
+                            &node,
+                            &Task::Request(request),
+                        ));
+                    }
+                }
+                state.postponed.insert(awaited.clone(), Instant::now() + AWAIT_INTERVAL * 10);
+            }
+            tokio::time::sleep(AWAIT_INTERVAL).await;
+        }
+    }
+
+    pub fn note_stopped_pods(&self) {
+        if let Some(running) = self.slots.state.lock().running.get_mut(&self.volume) {
+            running.may_have_stopped_pods = true;
+        }
+    }
+
+    pub fn may_have_stopped_pods(&self) -> bool {
+        self.slots.state.lock().running.get(&self.volume).is_some_and(|running| running.may_have_stopped_pods)
+    }
+
     pub fn set_step(&self, step: &'static str) {
         self.progress.reset();
         if let Some(running) = self.slots.state.lock().running.get_mut(&self.volume) {

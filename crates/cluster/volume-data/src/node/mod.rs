@@ -117,6 +117,10 @@ impl Session {
             return Ok(Reply { found, ..Reply::default() });
         }
 
+        if let Step::MeasureSpace { path } = step {
+            return self.measure_space(path.into()).await;
+        }
+
         match &self.lock {
             Some((locked, _)) => ensure!(*locked == volume, "a session is for one volume"),
             None => self.lock = Some((volume.clone(), Arc::new(self.volumes.lock(&volume).await))),
@@ -150,7 +154,9 @@ impl Session {
             Step::Activate => self.activate(volume, &operation).await,
             Step::Clean(leftover) => self.clean(volume, leftover).await,
             Step::Undelete => self.undelete(volume, operation).await,
-            Step::FindDeleted { .. } => unreachable!("it needs no PV, and was carried out above"),
+            Step::FindDeleted { .. } | Step::MeasureSpace { .. } => {
+                unreachable!("it needs no PV, and was carried out above")
+            }
         }
     }
 
@@ -218,6 +224,23 @@ impl Session {
 
             volumes.enforce_size(&volume.object, &incoming)?;
             Ok(Reply::default())
+        })
+        .await
+    }
+
+    /// With the margin of [`Self::prepare`].
+    async fn measure_space(&self, path: PathBuf) -> Result<Reply> {
+        let volumes = self.volumes.clone();
+        self.blocking(move || {
+            // A node creates the directories above it for its first volume.
+            let mut disks = path.ancestors().skip(1).map(host::system::disk).enumerate();
+            let (missing, disk) = disks.find(|(_, disk)| disk.is_ok()).context("the path is not absolute")?;
+            let purgeable = if missing == 0 { volumes.purgeable_bytes(&path)? } else { 0 };
+
+            let disk = disk?;
+            let available = disk.available.saturating_add(purgeable);
+            let bytes = available.saturating_sub((disk.total - disk.reserved) / 10).max(available / 2);
+            Ok(Reply { bytes, ..Reply::default() })
         })
         .await
     }

@@ -126,6 +126,7 @@ impl Site {
             server: "server".to_owned(),
             snapshots: None,
             writer: Some(writer),
+            profiles: Default::default(),
         };
 
         let context = self.world.0.context_as(administrator());

@@ -1,8 +1,17 @@
 //! Volumes that change their node, and what a team may do with its own.
 
-use super::{AGENT, COUNTER, DIRECTORY, REPOSITORY, SERVER, claim, deployment, network};
+use super::{AGENT, COUNTER, DIRECTORY, IDLE, REPOSITORY, SERVER, claim, deployment, network};
 use crate::setup::procedures::{Host, follow};
 use crate::setup::tutorial::assert_shows;
+
+const MOVES: &str = "docs/operations/volume-moves.md";
+const NODES_OF_VOLUMES: &str =
+    "skiff volume list -n shop | awk '$2 == \"db\" || $2 == \"logs\" { print $3 }' | head -n 2 | xargs";
+
+/// A Deployment with the PVC of its name, and these further fields of its pods.
+fn deployment_with(name: &str, fields: &str, container: &str) -> String {
+    deployment(name, container).replace("volumes: [", &format!("{fields} volumes: ["))
+}
 
 #[test]
 fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
@@ -21,13 +30,14 @@ fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
     server.assert_refused("move db --to server-1", "is on node server-1 already");
     server.assert_refused("move db --to nowhere", "node nowhere does not exist");
     server.run("skiff kubectl taint node agent-1 reserved:NoSchedule");
-    server.assert_refused("move db --to agent-1", "does not tolerate the taint reserved");
+    server
+        .assert_refused("move db --to agent-1", "cannot run on node agent-1: node(s) had untolerated taint");
     server.run("skiff kubectl taint node agent-1 reserved-");
 
     // What the old pod has logged last, it has written before.
     server.run("setsid --fork skiff kubectl logs -n shop deployment/db --follow >old.log 2>&1 </dev/null");
     server.wait_for("cat old.log", "1");
-    follow(&hosts, "docs/operations/volume-moves.md", "Move a volume");
+    follow(&hosts, MOVES, "Move a volume");
     server.wait_for_counter("agent-1");
     let first_of_new: u64 =
         server.wait_for("skiff kubectl logs -n shop deployment/db | head -n 1", "").parse().unwrap();
@@ -73,6 +83,152 @@ fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
     let copy = server.run("skiff volume list | awk '/agent-1.*an earlier copy/ { print $(NF - 3) }'");
     server.volume(&format!("undelete db --id {copy} --as copy"));
     assert_eq!(agent.describe_odd_files("/var/lib/skiff/storage/*_shop_copy"), odd_files);
+}
+
+#[test]
+fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
+    let network = network("volume-refusals");
+    let [server, agent] = &[SERVER, AGENT].map(|(name, address)| Host::start(&network, name, address));
+    server.equip(&["busybox"]);
+    agent.equip(&["busybox"]);
+    server.install_server(REPOSITORY);
+
+    let apart = "affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [
+        {topologyKey: kubernetes.io/hostname, namespaceSelector: {}, labelSelector: {matchLabels: {app: rival}}}]}},";
+    let scratch =
+        "volumes: [{name: tmp, ephemeral: {volumeClaimTemplate: {spec: {accessModes: [ReadWriteOnce],
+        resources: {requests: {storage: 1Mi}}}}}}, ";
+    let mounts = "volumeMounts: [{name: tmp, mountPath: /tmp}, ";
+    let render = deployment("render", IDLE).replace("volumes: [", scratch).replace("volumeMounts: [", mounts);
+    server.create(&[claim("db"), deployment_with("db", apart, COUNTER), claim("render"), render]);
+    server.wait_for_counter("server-1");
+    server.run("skiff kubectl rollout status deployment/render -n shop --timeout 120s");
+    agent.join(server);
+
+    let ephemeral = server.run("skiff kubectl get pvc -n shop -o name | grep tmp");
+    server.assert_refused(
+        &format!("move {ephemeral} --force"),
+        "would be deleted, and PVC render-…-tmp with it",
+    );
+    server.assert_refused(
+        "move render --to agent-1 --force",
+        "-tmp with it. If that may be lost, stop the pod",
+    );
+    server.assert_refused("restore render --force", "-tmp with it");
+
+    // A team learns nothing about the other's pod.
+    server.run(
+        r#"skiff kubectl run secret --labels app=rival --image skiff.local/busybox:1.35 \
+             --overrides '{"spec": {"nodeName": "agent-1", "terminationGracePeriodSeconds": 0}}' --command -- sleep 5000"#,
+    );
+    for arguments in ["move db --to agent-1", "move db", "restore db --to agent-1"] {
+        let refusal = server.try_run(&format!("skiff volume {arguments} -n shop")).expect_err(arguments);
+        assert_shows(&refusal, "cannot run…anti-affinity");
+        assert!(!refusal.contains("secret"), "{refusal}");
+    }
+    server.run("skiff kubectl delete pod secret");
+
+    server.run(
+        r#"skiff kubectl create cronjob report -n shop --image none --schedule '0 0 1 1 *'
+           skiff kubectl patch cronjob report -n shop -p '{"spec": {"jobTemplate": {"spec": {"template": {"spec": {
+             "nodeName": "server-1", "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": "db"}}]}}}}}}'"#,
+    );
+    server.assert_refused("move db --to agent-1", "a pod of CronJob report cannot run…nodeName server-1");
+    server.run("skiff kubectl delete cronjob report -n shop");
+
+    server.run("skiff kubectl cordon server-1");
+    server.assert_refused("restore db", "cannot run on node server-1: node(s) were unschedulable");
+
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted");
+    server.wait_for("skiff kubectl run probe -n shop --image none --dry-run=server", "violates PodSecurity");
+    server.assert_refused("move db", "would not be created again…violates PodSecurity");
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce-");
+
+    // A quota that is exactly full has space for a successor.
+    server.run("skiff kubectl create quota pods -n shop --hard pods=1");
+    server.wait_for("skiff kubectl get quota -n shop", "2/1");
+    server.assert_refused("move db", "exceed the ResourceQuota pods");
+    server.run(r#"skiff kubectl patch quota pods -n shop -p '{"spec": {"hard": {"pods": "2"}}}'"#);
+    server.wait_for("skiff kubectl get quota -n shop", "2/2");
+
+    let report = server.try_run("skiff volume move --all --from server-1 2>&1").expect_err("a volume stays");
+    assert_shows(&report, "to node agent-1…shop/render stays…-tmp stays: it is an ephemeral volume");
+    server.wait_for_counter("agent-1");
+    server.run("skiff kubectl get pvc -n shop -o name | grep tmp");
+}
+
+#[test]
+fn the_volumes_of_a_pod_move_together_or_not_at_all() {
+    let network = network("volume-together");
+    let hosts = [SERVER, AGENT].map(|(name, address)| Host::start(&network, name, address));
+    let [server, agent] = &hosts;
+    hosts.iter().for_each(|host| host.equip(&["busybox"]));
+    server.install_server(REPOSITORY);
+
+    // Its pod does not stop while there is a file `busy`.
+    let slow = "lifecycle: {preStop: {exec: {command: [sh, -c, 'while [ -e /logs/busy ]; do busybox usleep 100000; done']}}}";
+    let db = deployment("db", &format!("{COUNTER}, {slow}"))
+        .replace("terminationGracePeriodSeconds: 1", "terminationGracePeriodSeconds: 600")
+        .replace("volumes: [", "volumes: [{name: logs, persistentVolumeClaim: {claimName: logs}}, ")
+        .replace("volumeMounts: [", "volumeMounts: [{name: logs, mountPath: /logs}, ");
+    server.create(&[claim("db"), claim("logs"), db]);
+    server.wait_for_counter("server-1");
+    agent.join(server);
+
+    // The target is lost to the pod at the last moment, and its own node is cordoned.
+    server.run(
+        "cd /var/lib/skiff/storage/*_shop_logs; echo kept >note; touch busy; cd - >/dev/null; skiff kubectl cordon server-1
+         setsid --fork skiff volume move db -n shop >move.log 2>&1 </dev/null",
+    );
+    server.wait_for("skiff kubectl get pods -n shop", "Terminating");
+    server.run("skiff kubectl cordon agent-1; rm /var/lib/skiff/storage/*_shop_logs/busy");
+    server.wait_for("cat move.log", "cannot run on node agent-1");
+    server.wait_for_counter("server-1");
+    assert_eq!(
+        (server.run(NODES_OF_VOLUMES).as_str(), agent.directories().as_str()),
+        ("server-1 server-1", "")
+    );
+    server.run("skiff kubectl uncordon server-1 agent-1");
+
+    // The second of the two switches fails, until the policy is deleted.
+    server.create(&[
+        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: fault}, spec: {
+             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [persistentvolumes]}]},
+             validations: [{message: injected, expression: "object.spec.claimRef.name != 'db' ||
+               object.metadata.annotations['local.path.provisioner/selected-node'] == 'server-1'"}]}}"#
+            .to_owned(),
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: fault},
+          spec: {policyName: fault, validationActions: [Deny]}}"
+            .to_owned(),
+    ]);
+    server.wait_for(
+        "skiff kubectl annotate pv --all --overwrite --dry-run=server local.path.provisioner/selected-node=other",
+        "injected",
+    );
+    server.run("setsid --fork skiff volume move db -n shop >move.log 2>&1 </dev/null");
+    server.wait_for(NODES_OF_VOLUMES, "server-1 agent-1");
+    server.run("systemctl restart skiff-server");
+    server.wait_for("skiff kubectl delete validatingadmissionpolicybinding fault", "deleted");
+    server.wait_for("cat move.log", "to node agent-1, after the other volumes of its pods");
+    server.wait_for_counter("agent-1");
+
+    follow(&hosts, MOVES, "Move all volumes off a node");
+    server.wait_for_counter("server-1");
+    server.run("grep -q kept /var/lib/skiff/storage/*_shop_logs/note; skiff kubectl uncordon agent-1");
+
+    // Without its node, the server chooses another for a restore.
+    server.volume("backup db");
+    server.volume("backup logs");
+    assert_shows(&server.volume("move logs"), "have moved with it: db");
+    server.wait_for_counter("agent-1");
+    agent.run("systemctl stop skiff-agent");
+    server.run("skiff kubectl delete node agent-1");
+    assert_shows(
+        &server.volume("restore db"),
+        "on node server-1…wait until these PVCs are on node server-1 too: logs",
+    );
+    server.volume("restore logs");
+    server.wait_for_counter("server-1");
 }
 
 #[test]

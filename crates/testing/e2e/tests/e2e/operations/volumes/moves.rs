@@ -151,7 +151,13 @@ fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
     server.run(r#"skiff kubectl patch quota pods -n shop -p '{"spec": {"hard": {"pods": "2"}}}'"#);
     server.wait_for("skiff kubectl get quota -n shop", "2/2");
 
-    let report = server.try_run("skiff volume move --all --from server-1 2>&1").expect_err("a volume stays");
+    // A team may read neither PVs nor Nodes.
+    server.run(
+        "skiff kubectl create rolebinding edit -n shop --clusterrole edit --user shop; skiff kubeconfig --user shop >shop.yaml",
+    );
+    let report = server
+        .try_run("KUBECONFIG=shop.yaml skiff volume move --all --from server-1 -n shop")
+        .expect_err("a volume stays");
     assert_shows(&report, "to node agent-1…shop/render stays…-tmp stays: it is an ephemeral volume");
     server.wait_for_counter("agent-1");
     server.run("skiff kubectl get pvc -n shop -o name | grep tmp");
@@ -212,8 +218,20 @@ fn the_volumes_of_a_pod_move_together_or_not_at_all() {
     server.wait_for("cat move.log", "to node agent-1, after the other volumes of its pods");
     server.wait_for_counter("agent-1");
 
+    // The second replica is created again only while the first is ready.
+    server.run("skiff kubectl cordon server-1");
+    server.create(&[format!(
+        "{{apiVersion: apps/v1, kind: StatefulSet, metadata: {{name: set}}, spec: {{replicas: 2, selector: {{matchLabels: {{app: set}}}},
+           volumeClaimTemplates: [{}], template: {{metadata: {{labels: {{app: set}}}}, spec: {{terminationGracePeriodSeconds: 0,
+             containers: [{{name: c, volumeMounts: [{{name: v, mountPath: /data}}], {IDLE}}}]}}}}}}}}",
+        claim("v")
+    )]);
+    server.run("skiff kubectl rollout status statefulset/set -n shop --timeout 120s; skiff kubectl uncordon server-1");
+
     follow(&hosts, MOVES, "Move all volumes off a node");
     server.wait_for_counter("server-1");
+    // The source of the move that was completed after the restart is kept.
+    assert_eq!(server.directories(), "replaced shop_db shop_logs shop_v-set-0 shop_v-set-1");
     server.run("grep -q kept /var/lib/skiff/storage/*_shop_logs/note; skiff kubectl uncordon agent-1");
 
     // Without its node, the server chooses another for a restore.
@@ -294,7 +312,7 @@ fn a_team_restores_its_own_volumes_and_reaches_no_others() {
     assert_refused(
         "shop",
         "volume restore db -n shop --as second --backup ffff",
-        "PVC db has no backup ffff, but",
+        "PVC db has no backup ffff; its newest are",
     );
     server.wait_for("skiff kubectl get pvc second -n shop", "NotFound");
 

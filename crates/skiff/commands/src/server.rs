@@ -112,7 +112,6 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if let Some(mut config) = volumes {
         config.writer = Some(backup::RepositoryWriter::new(datastore.store(), config.server.clone()));
         config.snapshots = RepositorySnapshots::new(flags.installation()?, &flags.snapshots, &datastore);
-        config.profiles = plan.components.scheduler.0.profiles.clone();
         start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }
 
@@ -330,7 +329,10 @@ fn configure(flags: &mut ServerFlags) -> Result<Configuration> {
     let volumes = problems.check(crate::volumes::controller_config(flags));
 
     match (plan, addons, snapshots, volumes) {
-        (Some(plan), Some(addons), Some(snapshots), Some(volumes)) => {
+        (Some(plan), Some(addons), Some(snapshots), Some(mut volumes)) => {
+            if let Some(config) = &mut volumes {
+                config.profiles = plan.components.scheduler.0.profiles.clone();
+            }
             problems.into_result().map(|()| (plan, addons, snapshots, volumes))
         }
         _ => Err(problems.into_error()),

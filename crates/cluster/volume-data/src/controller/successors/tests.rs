@@ -1,3 +1,5 @@
+//! Namespaces whose pods are deleted for a volume.
+
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -163,6 +163,24 @@ fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
     server.run("skiff kubectl get pvc -n shop -o name | grep tmp");
 }
 
+/// Has the API server refuse to point the PV of `db` to another node, until the binding `fault` is deleted.
+fn keep_db_on_server(server: &Host<'_>) {
+    server.create(&[
+        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: fault}, spec: {
+             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [persistentvolumes]}]},
+             validations: [{message: injected, expression: "object.spec.claimRef.name != 'db' ||
+               object.metadata.annotations['local.path.provisioner/selected-node'] == 'server-1'"}]}}"#
+            .to_owned(),
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: fault},
+          spec: {policyName: fault, validationActions: [Deny]}}"
+            .to_owned(),
+    ]);
+    server.wait_for(
+        "skiff kubectl annotate pv --all --overwrite --dry-run=server local.path.provisioner/selected-node=other",
+        "injected",
+    );
+}
+
 #[test]
 fn the_volumes_of_a_pod_move_together_or_not_at_all() {
     let network = network("volume-together");
@@ -196,21 +214,8 @@ fn the_volumes_of_a_pod_move_together_or_not_at_all() {
     );
     server.run("skiff kubectl uncordon server-1 agent-1");
 
-    // The second of the two switches fails, until the policy is deleted.
-    server.create(&[
-        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: fault}, spec: {
-             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [UPDATE], resources: [persistentvolumes]}]},
-             validations: [{message: injected, expression: "object.spec.claimRef.name != 'db' ||
-               object.metadata.annotations['local.path.provisioner/selected-node'] == 'server-1'"}]}}"#
-            .to_owned(),
-        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: fault},
-          spec: {policyName: fault, validationActions: [Deny]}}"
-            .to_owned(),
-    ]);
-    server.wait_for(
-        "skiff kubectl annotate pv --all --overwrite --dry-run=server local.path.provisioner/selected-node=other",
-        "injected",
-    );
+    // The second of the two switches fails.
+    keep_db_on_server(server);
     server.run("setsid --fork skiff volume move db -n shop >move.log 2>&1 </dev/null");
     server.wait_for(NODES_OF_VOLUMES, "server-1 agent-1");
     server.run("systemctl restart skiff-server");

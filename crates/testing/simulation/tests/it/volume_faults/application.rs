@@ -1,4 +1,4 @@
-//! What the pods do with the volume, and what must hold at every moment.
+//! What the pods do with one volume, whose file `log` they append to, and what must hold at every moment.
 //!
 //! Files are followed by their descriptors, as a mount follows its directory. Their paths may change while they are looked at.
 
@@ -13,6 +13,7 @@ use super::site::Site;
 
 #[derive(Default)]
 pub struct Application {
+    pub claim: &'static str,
     /// By UID, the running pods that have the volume.
     writers: BTreeMap<String, File>,
     /// The copy that was written last, and all that was acknowledged.
@@ -38,6 +39,10 @@ fn is_kept(file: &File) -> bool {
 }
 
 impl Application {
+    pub fn new(claim: &'static str) -> Application {
+        Application { claim, ..Application::default() }
+    }
+
     pub fn is_running(&self) -> bool {
         !self.writers.is_empty()
     }
@@ -55,7 +60,7 @@ impl Application {
 
         // A kubelet mounts a volume only if that has its node's affinity.
         let hosts = "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0";
-        let volume = site.volume();
+        let volume = site.volume(self.claim);
         for pod in pods.iter().filter(|pod| volume.pointer(hosts) == Some(&pod["spec"]["nodeName"])) {
             let uid = pod["metadata"]["uid"].as_str().expect("a UID");
             if !self.writers.contains_key(uid) {
@@ -72,7 +77,7 @@ impl Application {
 
         assert!(self.replaced.iter().all(is_kept), "a restore has not kept the files that it replaced");
         if self.last.as_ref().is_some_and(|last| !is_kept(last)) {
-            let successor = std::fs::read_to_string(site.log_of_volume()).ok();
+            let successor = std::fs::read_to_string(site.directory_of(self.claim).join("log")).ok();
             assert_eq!(
                 successor.as_ref(),
                 Some(&self.written),
@@ -82,7 +87,7 @@ impl Application {
     }
 
     fn mount(&mut self, site: &Site) -> File {
-        let path = site.log_of_volume();
+        let path = site.directory_of(self.claim).join("log");
         let found = std::fs::read_to_string(&path).expect("a pod finds the volume's files");
         let log = File::options().append(true).open(&path).expect("opened");
 

@@ -25,7 +25,8 @@ const PATIENCE: Duration = Duration::from_secs(300);
 
 struct Story {
     site: Site,
-    application: Application,
+    /// One for each volume. Requests name the first.
+    applications: Vec<Application>,
 }
 
 impl Story {
@@ -36,7 +37,7 @@ impl Story {
             changed.expect("the store works");
         }
         self.site.world.0.observe(|observer| assert_eq!(observer.broken(), None));
-        self.application.step(&self.site);
+        self.applications.iter_mut().for_each(|application| application.step(&self.site));
 
         if self.site.injector.server.lock().is_cancelled() {
             self.site.start_controller().await;
@@ -44,7 +45,7 @@ impl Story {
     }
 
     /// Returns when the request has ended, nothing is left to clean up, and the application runs.
-    async fn request(&mut self, action: Action, to: Option<&str>) -> Outcome {
+    async fn request(&mut self, claim: &str, action: Action, to: Option<&str>) -> Outcome {
         let context = &self.site.administrator;
         let request = Request {
             to: to.map(str::to_owned),
@@ -53,7 +54,7 @@ impl Story {
         let patch =
             json!({"metadata": {"annotations": {REQUEST: serde_json::to_string(&request).expect("JSON")}}});
         let (path, merge) =
-            (format!("{CORE}/persistentvolumeclaims/db"), Some("application/merge-patch+json"));
+            (format!("{CORE}/persistentvolumeclaims/{claim}"), Some("application/merge-patch+json"));
         self.site
             .world
             .0
@@ -64,57 +65,76 @@ impl Story {
         let deadline = Instant::now() + PATIENCE;
         loop {
             self.tick().await;
-            let volume = self.site.volume();
-            let record =
-                Record::decode(volume["metadata"]["annotations"][RECORD].as_str().expect("a record"))
-                    .expect("valid");
-            let claim = self.site.world.get("persistentvolumeclaims", "db");
-            let pods = self.site.world.list("pods");
-
-            let is_settled = record.phase() == Phase::Idle
-                && record.leftovers.iter().all(|leftover| leftover.fate == Fate::Keep)
-                && claim["metadata"]["annotations"][REQUEST].is_null()
-                && !claim["metadata"]["annotations"].to_string().contains("activity")
-                && matches!(&pods[..], [pod] if pod["metadata"]["deletionTimestamp"].is_null())
-                && self.application.is_running();
+            let record = self.record_of(claim);
             match record.outcome.clone().filter(|outcome| outcome.request == request.id) {
-                Some(outcome) if is_settled => return outcome,
-                _ => assert!(Instant::now() < deadline, "it never settles: {record:?}\n{pods:?}"),
+                Some(outcome) if self.is_settled() => return outcome,
+                _ => assert!(Instant::now() < deadline, "it never settles: {record:?}"),
             }
         }
     }
 
+    fn record_of(&self, claim: &str) -> Record {
+        let volume = self.site.volume(claim);
+        Record::decode(volume["metadata"]["annotations"][RECORD].as_str().expect("a record")).expect("valid")
+    }
+
+    fn is_settled(&self) -> bool {
+        let is_at_rest = |application: &Application| {
+            let record = self.record_of(application.claim);
+            let annotations =
+                &self.site.world.get("persistentvolumeclaims", application.claim)["metadata"]["annotations"];
+            record.phase() == Phase::Idle
+                && record.leftovers.iter().all(|leftover| leftover.fate == Fate::Keep)
+                && annotations[REQUEST].is_null()
+                && !annotations.to_string().contains("activity")
+                && application.is_running()
+        };
+        let pods = self.site.world.list("pods");
+        matches!(&pods[..], [pod] if pod["metadata"]["deletionTimestamp"].is_null())
+            && self.applications.iter().all(is_at_rest)
+    }
+
     /// Returns whether the fault has struck.
     async fn try_with(&mut self, action: Action, changes_node: bool, fault: Fault, step: usize) -> bool {
-        let from = self.site.node_of_volume();
+        let claims = Vec::from_iter(self.applications.iter().map(|application| application.claim));
+        let from = self.site.node_of(claims[0]);
         let to = NODES.into_iter().find(|node| (*node != from) == changes_node).expect("two nodes");
-        self.application.expects_restore = action == Action::Restore;
+        self.applications[0].expects_restore = action == Action::Restore;
 
         self.site.injector.arm(fault, step);
-        let outcome = self.request(action, Some(to)).await;
+        let outcome = self.request(claims[0], action, Some(to)).await;
         let has_struck = self.site.injector.disarm();
         println!("{fault:?} at step {step}: {}", outcome.message);
 
         assert!(outcome.succeeded || has_struck);
-        assert_eq!(self.site.node_of_volume(), if outcome.succeeded { to } else { &from });
+        for claim in &claims {
+            assert_eq!(self.site.node_of(claim), if outcome.succeeded { to } else { &from });
+        }
         // Only a restore that has failed while it switched in place may have either files, and says so.
         let is_either =
             !outcome.succeeded && outcome.message.contains("either its earlier files or the backup's");
         assert!(
-            is_either || self.application.has_restored() == (action == Action::Restore && outcome.succeeded)
+            is_either
+                || self.applications[0].has_restored() == (action == Action::Restore && outcome.succeeded)
         );
 
         // The record knows every directory, so this leaves only the volume's.
-        self.application.replaced.clear();
-        assert!(self.request(Action::Discard, None).await.succeeded);
-        assert_eq!(self.site.directories(), [self.site.log_of_volume().parent().expect("a directory")]);
+        self.applications[0].replaced.clear();
+        for claim in &claims {
+            assert!(self.request(claim, Action::Discard, None).await.succeeded);
+        }
+        assert_eq!(
+            self.site.directories(),
+            claims.iter().map(|claim| self.site.directory_of(claim)).collect()
+        );
         has_struck
     }
 }
 
-fn with_a_fault_at_each_step(action: Action, changes_node: bool) {
+fn with_a_fault_at_each_step(action: Action, changes_node: bool, claims: &[&'static str]) {
     simulated(async {
-        let mut story = Story { site: Site::start().await, application: Application::default() };
+        let applications = claims.iter().map(|claim| Application::new(claim)).collect();
+        let mut story = Story { site: Site::start(claims).await, applications };
         story.tick().await;
 
         for fault in FAULTS {
@@ -129,15 +149,20 @@ fn with_a_fault_at_each_step(action: Action, changes_node: bool) {
 
 #[test]
 fn a_move_survives_a_fault_at_each_step() {
-    with_a_fault_at_each_step(Action::Move, true);
+    with_a_fault_at_each_step(Action::Move, true, &["db"]);
+}
+
+#[test]
+fn the_volumes_of_a_pod_move_together_or_not_at_all() {
+    with_a_fault_at_each_step(Action::Move, true, &["db", "wal"]);
 }
 
 #[test]
 fn a_restore_in_place_survives_a_fault_at_each_step() {
-    with_a_fault_at_each_step(Action::Restore, false);
+    with_a_fault_at_each_step(Action::Restore, false, &["db"]);
 }
 
 #[test]
 fn a_restore_on_another_node_survives_a_fault_at_each_step() {
-    with_a_fault_at_each_step(Action::Restore, true);
+    with_a_fault_at_each_step(Action::Restore, true, &["db"]);
 }

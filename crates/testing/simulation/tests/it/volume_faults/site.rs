@@ -1,6 +1,6 @@
-//! Two simulated nodes with real directories, the real volume controller, and one application with a volume.
+//! Two simulated nodes with real directories, the real volume controller, and one application with its volumes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ fn administrator() -> UserInfo {
 }
 
 impl Site {
-    pub async fn start() -> Site {
+    pub async fn start(claims: &[&str]) -> Site {
         // Each pass of a move syncs its file system.
         let root = tempfile::tempdir_in("/dev/shm").expect("a directory");
         let injector = Arc::<Injector>::default();
@@ -90,7 +90,7 @@ impl Site {
             Site { administrator: world.0.context_as(administrator()), world, injector, root, connect };
         site.add_repository().await;
         site.start_controller().await;
-        site.add_application().await;
+        site.add_application(claims).await;
         site
     }
 
@@ -140,39 +140,44 @@ impl Site {
         context.tasks.clone().spawn(volume_data::controller::run(Context { client, ..context }, config));
     }
 
-    async fn add_application(&mut self) {
+    async fn add_application(&mut self, claims: &[&str]) {
         let class = json!({"metadata": {"name": "local-path"}, "provisioner": "rancher.io/local-path",
             "volumeBindingMode": "WaitForFirstConsumer"});
         self.world.create("/apis/storage.k8s.io/v1/storageclasses", class).await;
 
-        let claim = json!({"metadata": {"name": "db", "annotations": {"volume.skiff.dev/backup": "false"}},
-            "spec": {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}});
-        self.world.create(&format!("{CORE}/persistentvolumeclaims"), claim).await;
-
-        let volumes = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "db"}}]);
+        let mut volumes = Vec::new();
+        for name in claims {
+            let claim = json!({"metadata": {"name": name, "annotations": {"volume.skiff.dev/backup": "false"}},
+                "spec": {"storageClassName": "local-path", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Mi"}}}});
+            self.world.create(&format!("{CORE}/persistentvolumeclaims"), claim).await;
+            volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        }
         let set = workload("db", json!({"template": {"spec": {"volumes": volumes}}}));
         self.world.create(&format!("{APPS}/replicasets"), set).await;
 
-        let log = self.log_of_volume();
-        std::fs::create_dir(log.parent().expect("a directory")).expect("created");
-        std::fs::write(log, "").expect("written");
+        for name in claims {
+            std::fs::create_dir(self.directory_of(name)).expect("created");
+            std::fs::write(self.directory_of(name).join("log"), "").expect("written");
+        }
     }
 
-    pub fn volume(&self) -> Value {
-        self.world.list("persistentvolumes").pop().expect("the PV is never deleted")
+    /// The PV of a PVC.
+    pub fn volume(&self, claim: &str) -> Value {
+        let mut volumes = self.world.list("persistentvolumes").into_iter();
+        volumes.find(|volume| volume["spec"]["claimRef"]["name"] == claim).expect("a PV is never deleted")
     }
 
-    pub fn node_of_volume(&self) -> String {
-        self.volume()["metadata"]["annotations"][NODE].as_str().expect("a node").to_owned()
+    pub fn node_of(&self, claim: &str) -> String {
+        self.volume(claim)["metadata"]["annotations"][NODE].as_str().expect("a node").to_owned()
     }
 
-    /// The file that the application writes, in the directory that the PV names.
-    pub fn log_of_volume(&self) -> PathBuf {
-        Path::new(self.volume()["spec"]["local"]["path"].as_str().expect("a path")).join("log")
+    /// The one that its PV names.
+    pub fn directory_of(&self, claim: &str) -> PathBuf {
+        self.volume(claim)["spec"]["local"]["path"].as_str().expect("a path").into()
     }
 
     /// Those of both nodes, but for deleted volumes.
-    pub fn directories(&self) -> Vec<PathBuf> {
+    pub fn directories(&self) -> BTreeSet<PathBuf> {
         let entries = NODES
             .map(|node| std::fs::read_dir(self.root.path().join(node).join("storage")).expect("readable"));
         let paths = entries.into_iter().flatten().map(|entry| entry.expect("an entry").path());

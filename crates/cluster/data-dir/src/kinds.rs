@@ -210,7 +210,7 @@ pub const KINDS: &[Kind] = {
             "agent/pulled-images.json agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
              agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/volume-bases/* agent/cni/bin/* agent/pods/*/containers/** \
              agent/pods/*/host-paths/** agent/pods/*/interrupted-* agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
-             agent/programs/** agent/volume-work/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
+             agent/programs/** agent/volume-work/** agent/volume-manifests/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",
         ),
         agent(
             Users,

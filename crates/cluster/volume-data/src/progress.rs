@@ -6,11 +6,15 @@ use offload::Mutex;
 
 use crate::protocol::describe_bytes;
 
+/// restic takes about a minute for holes of this size.
+const SLOW_HOLE_BYTES: u64 = 16 << 30;
+
 #[derive(Default)]
 pub struct Progress {
     done: AtomicU64,
     /// 0 if it is not known.
     total: AtomicU64,
+    holes: AtomicU64,
     /// What the step is waiting for.
     obstacle: Mutex<Option<String>>,
 }
@@ -19,6 +23,7 @@ impl Progress {
     pub fn reset(&self) {
         self.done.store(0, Ordering::Relaxed);
         self.set_total(0);
+        self.set_holes(0);
         self.set_obstacle(None);
     }
 
@@ -32,6 +37,11 @@ impl Progress {
         self.total.store(bytes, Ordering::Relaxed);
     }
 
+    /// The holes of sparse files, which restic reads as zeros.
+    pub fn set_holes(&self, bytes: u64) {
+        self.holes.store(bytes, Ordering::Relaxed);
+    }
+
     pub fn set_obstacle(&self, obstacle: Option<String>) {
         *self.obstacle.lock() = obstacle;
     }
@@ -42,8 +52,14 @@ impl Progress {
             return Some(obstacle);
         }
 
-        let [done, total] = [&self.done, &self.total].map(|bytes| bytes.load(Ordering::Relaxed));
+        let [done, total, holes] =
+            [&self.done, &self.total, &self.holes].map(|bytes| bytes.load(Ordering::Relaxed));
         match (done, total) {
+            _ if holes >= SLOW_HOLE_BYTES => Some(format!(
+                "{} so far; this is slow, since restic also reads {} of holes in sparse files",
+                describe_bytes(done),
+                describe_bytes(holes)
+            )),
             (0, 0) => None,
             _ if done > total => Some(format!("{} so far", describe_bytes(done))),
             _ => Some(format!("{} of at most {}", describe_bytes(done), describe_bytes(total))),

@@ -27,6 +27,8 @@ pub const NEXT: &str = "/next";
 pub const PASS: &str = "/pass";
 /// Takes the bytes that the current step has to read in all.
 pub const TOTAL: &str = "/total";
+/// Takes the bytes of the holes that restic has to read too.
+pub const HOLES: &str = "/holes";
 /// The prefix of restic's requests.
 pub const REPOSITORY: &str = "/repository";
 

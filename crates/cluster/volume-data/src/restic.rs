@@ -54,7 +54,7 @@ pub struct Program {
 }
 
 impl Program {
-    async fn at(path: PathBuf) -> Result<Program> {
+    pub async fn at(path: PathBuf) -> Result<Program> {
         let output = LinuxRunner.run(&Command::new(&path).args(["version"])).await?;
         let version = parse_version(&String::from_utf8_lossy(&output.stdout))
             .with_context(|| format!("{} does not print restic's version", path.display()))?;

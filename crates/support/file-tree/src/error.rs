@@ -35,6 +35,9 @@ pub enum Error {
     /// No sender writes such a stream.
     #[error("the stream of files is invalid at {path:?}: {reason}")]
     Invalid { path: PathBuf, reason: &'static str },
+    /// The changed files exceed the limit of [`Method::Copy`](crate::Method).
+    #[error("the changed files take more than {0} bytes")]
+    TooMuchToCopy(u64),
     /// The caller asked for it.
     #[error("the copy was stopped")]
     Stopped,
@@ -74,7 +77,10 @@ pub enum Limit {
     /// A file's first path is kept until all its links are found.
     #[error("the paths of files with hard links take more than 64 MiB")]
     HardLinks,
-    /// Each takes 32 bytes, and twice that during a pass.
+    /// They are kept until the files are put back.
+    #[error("the paths of changed files with their earlier size and mtime take more than 64 MiB")]
+    Hidden,
+    /// Each takes 32 bytes in a move and about 200 in a backup.
     #[error("the tree has more than 4,000,000 entries")]
     Entries,
     /// Each block of 128 KiB takes 24 bytes.
@@ -94,7 +100,7 @@ impl Limit {
             Limit::Depth => 256,
             Limit::Path => 4095,
             Limit::Names => 32 << 20,
-            Limit::HardLinks => 64 << 20,
+            Limit::HardLinks | Limit::Hidden => 64 << 20,
             Limit::Entries => 4_000_000,
             Limit::Blocks => 1 << 24,
             Limit::Attributes => 1 << 20,

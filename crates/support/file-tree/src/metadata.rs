@@ -23,6 +23,14 @@ pub(crate) struct Metadata {
 }
 
 impl Metadata {
+    /// A mount point has no descriptor.
+    pub fn of_directory(directory: Option<BorrowedFd>, status: &Status) -> Result<Metadata> {
+        match directory {
+            Some(directory) => Metadata::read(directory, status),
+            None => Ok(Metadata::without_attributes(status)),
+        }
+    }
+
     pub fn without_attributes(status: &Status) -> Metadata {
         let Status { mode, owner, group, device, mtime, .. } = *status;
         Metadata { mode, owner, group, device, mtime, attributes: Vec::new() }

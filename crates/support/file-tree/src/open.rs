@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, SeekFrom, StatxFlags};
 use rustix::io::Errno;
+use rustix::mount::OpenTreeFlags;
 
 use crate::error::{Action, Error, Limit, Result};
 use crate::hash::{Hash, hash};
@@ -70,6 +71,10 @@ impl Status {
         FileType::from_raw_mode(self.mode)
     }
 
+    pub fn has_links(&self) -> bool {
+        self.kind() != FileType::Directory && self.links > 1
+    }
+
     /// Identifies this version of the entry at `path`. A write sets the ctime first and the size last, so both count.
     pub fn stamp(&self, path: &[u8]) -> Hash {
         let numbers = [self.identity.1, self.ctime.0 as u64, self.ctime.1.into(), self.size];
@@ -80,6 +85,24 @@ impl Status {
 pub(crate) fn open_root(root: &Path) -> Result<OwnedFd> {
     let opened = rustix::fs::open(root, DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     opened.action("open").map_err(|error| error.at(b""))
+}
+
+/// A tree without what is mounted inside it, as a bind mount shows it: with the files that those mounts cover.
+pub struct Uncovered(OwnedFd);
+
+impl Uncovered {
+    /// Creates a mount that is attached nowhere.
+    pub fn new(root: &Path) -> Result<Uncovered, Error> {
+        let flags =
+            OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
+        let mount = rustix::mount::open_tree(open_root(root)?, c"", flags);
+        mount.map(Uncovered).action("look below the mounts in").map_err(|error| error.at(b""))
+    }
+
+    /// Is valid in this process, until this is dropped.
+    pub fn path(&self) -> PathBuf {
+        format!("{}/.", proc_path(self.0.as_fd())).into()
+    }
 }
 
 pub(crate) fn open_empty_root(root: &Path) -> Result<OwnedFd> {

@@ -7,8 +7,8 @@ use std::os::fd::{AsFd, BorrowedFd};
 use rustix::fs::{FileType, OFlags};
 
 use crate::blocks::{BLOCK, Block, BlockReader, without_trailing_zeros};
-use crate::change::{Change, Sink};
-use crate::error::{Action, Limit, Result};
+use crate::change::{Change, Output, Sink};
+use crate::error::{Limit, Result};
 use crate::hash::{Hash, Hasher, hash};
 use crate::metadata::Metadata;
 use crate::open::{Status, reopen};
@@ -68,14 +68,6 @@ impl LargeFile {
     }
 }
 
-/// What a scan does with the contents of changed files.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Contents {
-    Read,
-    /// The digest then leaves them out.
-    Reflink,
-}
-
 pub(crate) struct Scanned {
     pub index: Index,
     pub survey: Survey,
@@ -87,7 +79,6 @@ pub(crate) fn scan(
     root: BorrowedFd,
     previous: Index,
     cutoff: Cutoff,
-    contents: Contents,
     sink: &mut dyn Sink,
 ) -> Result<Scanned> {
     let entries = Vec::with_capacity(previous.entries.len());
@@ -95,8 +86,8 @@ pub(crate) fn scan(
         next: Index { passes: previous.passes + 1, entries, large_files: BTreeMap::new() },
         previous,
         cutoff,
-        contents,
-        output: Output { sink, directories: Vec::new(), entered: 0 },
+        output: Output::new(sink),
+        directories: Vec::new(),
         digest: Hasher::new(),
         originals: BTreeMap::new(),
         block: Block::default(),
@@ -116,25 +107,6 @@ pub(crate) fn scan(
     scan.next.entries.sort_unstable();
     scan.next.entries.shrink_to_fit();
     Ok(Scanned { index: scan.next, survey, digest: scan.digest.finish_hex(), files: scan.counts.files })
-}
-
-/// Enters a directory only when something in it has changed.
-struct Output<'a> {
-    sink: &'a mut dyn Sink,
-    /// The name and the stamp of each directory from the root to the current one.
-    directories: Vec<(Vec<u8>, Hash)>,
-    /// How many of them the sink has entered.
-    entered: usize,
-}
-
-impl Output<'_> {
-    fn push(&mut self, change: Change) -> Result<()> {
-        for (name, _) in &self.directories[self.entered..] {
-            self.sink.push(Change::Enter { name })?;
-        }
-        self.entered = self.directories.len();
-        self.sink.push(change)
-    }
 }
 
 /// The first name that this pass found for an inode with several.
@@ -157,8 +129,9 @@ struct Scan<'a> {
     previous: Index,
     next: Index,
     cutoff: Cutoff,
-    contents: Contents,
     output: Output<'a>,
+    /// The stamp of each directory from the root to the current one.
+    directories: Vec<Hash>,
     digest: Hasher,
     originals: BTreeMap<(u64, u64), Original>,
     block: Block,
@@ -169,7 +142,8 @@ impl Scan<'_> {
     fn enter(&mut self, entry: &Entry, listing: &[u8]) -> Result<()> {
         // The names were read after the ctime, so they may have changed since.
         let stamp = hash(&[&entry.status.stamp(entry.path), listing]);
-        self.output.directories.push((entry.name.to_vec(), stamp));
+        self.directories.push(stamp);
+        self.output.enter(entry.name);
 
         if self.previous.digest(&stamp).is_none() {
             self.output.push(Change::Retain { listing })?;
@@ -178,25 +152,17 @@ impl Scan<'_> {
     }
 
     fn leave(&mut self, entry: &Entry, directory: Option<BorrowedFd>) -> Result<()> {
-        let depth = self.output.directories.len() - 1;
-        let stamp = self.output.directories[depth].1;
-        // Even a pass without changes enters and leaves the root.
-        let must_leave = self.output.entered > depth || depth == 0;
-
+        let stamp = self.directories.pop().unwrap_or_default();
         let digest = match self.previous.digest(&stamp) {
-            Some(digest) if !must_leave => digest,
+            Some(digest) if !self.output.must_leave() => digest,
             _ => {
-                let metadata = match directory {
-                    Some(directory) => Metadata::read(directory, entry.status)?,
-                    None => Metadata::without_attributes(entry.status),
-                };
+                let metadata = Metadata::of_directory(directory, entry.status)?;
                 let digest = hash(&[entry.path, &encode_metadata(&metadata), b""]);
                 self.output.push(Change::Leave(metadata))?;
-                self.output.entered = depth;
                 digest
             }
         };
-        self.output.directories.pop();
+        self.output.leave();
         self.record(entry, stamp, digest)
     }
 
@@ -252,10 +218,7 @@ impl Scan<'_> {
     fn copy(&mut self, entry: &Entry, handle: BorrowedFd) -> Result<Hash> {
         let Entry { name, path, status, .. } = *entry;
         if status.kind() != FileType::RegularFile {
-            let mut target = Vec::new();
-            if status.kind() == FileType::Symlink {
-                target = rustix::fs::readlinkat(handle, c"", target).action("read")?.into_bytes();
-            }
+            let target = entry.link_target(handle)?;
             let metadata = Metadata::read(handle, status)?;
             let digest = hash(&[path, &encode_metadata(&metadata), &target]);
             self.output.push(Change::Special { name, target: &target, metadata })?;
@@ -263,14 +226,7 @@ impl Scan<'_> {
         }
 
         let file = reopen(handle, OFlags::RDONLY)?;
-        let contents = match self.contents {
-            Contents::Read => self.copy_blocks(entry, &file)?,
-            Contents::Reflink => {
-                self.output.push(Change::Open { name, size: 0, is_patch: false })?;
-                self.output.push(Change::Reflink(&file))?;
-                UNKNOWN
-            }
-        };
+        let contents = self.copy_blocks(entry, &file)?;
         let metadata = Metadata::read(file.as_fd(), status)?;
         let digest = hash(&[path, &encode_metadata(&metadata), &contents]);
         self.output.push(Change::Close(metadata))?;

@@ -17,10 +17,11 @@ const TICK: Duration = Duration::from_millis(25);
 const TMPFS_MAGIC: u32 = 0x0102_1994;
 
 /// A moment whose tick is over: any later change gets a later ctime.
+#[derive(Clone, Copy)]
 pub(crate) struct Cutoff {
-    time: Time,
+    pub time: Time,
     /// tmpfs never writes pages back, so nothing reveals a write through `mmap`.
-    hides_mapped_writes: bool,
+    pub hides_mapped_writes: bool,
     /// How much older than `time` a file of several blocks must be.
     margin_seconds: i64,
 }

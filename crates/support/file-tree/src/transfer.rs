@@ -2,13 +2,13 @@
 
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::apply::Applier;
 use crate::change::{Change, Sink};
 use crate::error::Error;
 use crate::open::{open_empty_root, open_root};
-use crate::scan::{Contents, Index, scan};
+use crate::scan::{Index, scan};
 use crate::settle::{Cutoff, write_back};
 use crate::wire::{Encoder, read_frame, read_header};
 
@@ -25,6 +25,8 @@ pub struct Pass {
     pub bytes: u64,
     /// Entries of the whole tree, other than directories.
     pub files: u64,
+    /// As in [`Survey`](crate::Survey).
+    pub mounts: Vec<PathBuf>,
 }
 
 /// Sends a tree that may be in use.
@@ -48,7 +50,7 @@ impl Sender {
 
         let cutoff = Cutoff::wait(root)?.with_margin_for_direct_writes();
         write_back(root)?;
-        let scanned = scan(root, previous, cutoff, Contents::Read, &mut encoder)?;
+        let scanned = scan(root, previous, cutoff, &mut encoder)?;
         let sent_bytes = encoder.finish()?;
 
         self.index = scanned.index;
@@ -58,6 +60,7 @@ impl Sender {
             sent_bytes,
             bytes: scanned.survey.bytes,
             files: scanned.files,
+            mounts: scanned.survey.mounts,
         })
     }
 }
@@ -88,7 +91,7 @@ impl Receiver {
 
         let cutoff = Cutoff::wait(root)?.without_mapped_writes();
         write_back(root)?;
-        let scanned = scan(root, index, cutoff, Contents::Read, &mut Discard)?;
+        let scanned = scan(root, index, cutoff, &mut Discard)?;
         self.index = scanned.index;
         Ok(scanned.digest)
     }

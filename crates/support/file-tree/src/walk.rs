@@ -1,7 +1,10 @@
 //! A depth-first walk in the order of names, which is the same on every file system.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 
 use rustix::fs::{FileType, OFlags};
 use rustix::io::Errno;
@@ -9,6 +12,8 @@ use rustix::io::Errno;
 use crate::error::{Action, Limit, Result};
 use crate::hash::Hasher;
 use crate::open::{DIRECTORY, Status, list, names, open_beneath, push_name};
+
+const MAX_REPORTED_MOUNTS: usize = 8;
 
 /// What one walk found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +24,8 @@ pub struct Survey {
     pub has_holes: bool,
     /// A hex digest of every entry's path, inode number and ctime. It is the same after a reboot.
     pub fingerprint: String,
+    /// The first eight mount points, relative to the root. Each counts as an empty directory.
+    pub mounts: Vec<PathBuf>,
 }
 
 pub(crate) struct Entry<'a> {
@@ -32,6 +39,14 @@ impl Entry<'_> {
     /// An `O_PATH` descriptor, or `None` if the name no longer belongs to this inode.
     pub fn handle(&self) -> Result<Option<OwnedFd>> {
         self.open(OFlags::PATH)
+    }
+
+    /// Empty unless it is a symlink.
+    pub fn link_target(&self, handle: BorrowedFd) -> Result<Vec<u8>> {
+        if self.status.kind() != FileType::Symlink {
+            return Ok(Vec::new());
+        }
+        Ok(rustix::fs::readlinkat(handle, c"", Vec::new()).action("read")?.into_bytes())
     }
 
     fn open(&self, flags: OFlags) -> Result<Option<OwnedFd>> {
@@ -60,8 +75,18 @@ pub(crate) enum Step<'a> {
 }
 
 pub(crate) fn walk(root: BorrowedFd, visit: &mut dyn FnMut(Step) -> Result<()>) -> Result<Survey> {
+    walk_part(root, &|_| None, visit)
+}
+
+/// `choose` may return a listing of some of a directory's names. Only those are then visited.
+pub(crate) fn walk_part(
+    root: BorrowedFd,
+    choose: &dyn Fn(&Entry) -> Option<Vec<u8>>,
+    visit: &mut dyn FnMut(Step) -> Result<()>,
+) -> Result<Survey> {
     let status = Status::of(root).map_err(|error| error.at(b""))?;
     let mut walk = Walk {
+        choose,
         visit,
         mount: status.mount,
         depth: 0,
@@ -77,6 +102,7 @@ pub(crate) fn walk(root: BorrowedFd, visit: &mut dyn FnMut(Step) -> Result<()>) 
 }
 
 struct Walk<'a> {
+    choose: &'a dyn Fn(&Entry) -> Option<Vec<u8>>,
     visit: &'a mut dyn FnMut(Step) -> Result<()>,
     mount: u64,
     depth: usize,
@@ -95,7 +121,7 @@ impl Walk<'_> {
             return (self.visit)(Step::Leave(entry, None));
         };
 
-        let listing = list(directory, self.held_names)?;
+        let listing = (self.choose)(entry).map_or_else(|| list(directory, self.held_names), Ok)?;
         (self.visit)(Step::Enter(entry, &listing))?;
 
         self.depth += 1;
@@ -138,6 +164,10 @@ impl Walk<'_> {
 
     /// The covered entry cannot be inspected, and nothing of the mounted one may be revealed.
     fn mount_point(&mut self, parent: BorrowedFd, name: &[u8], path: &[u8]) -> Result<()> {
+        if self.survey.mounts.len() < MAX_REPORTED_MOUNTS {
+            self.survey.mounts.push(OsStr::from_bytes(path).into());
+        }
+
         let status = Status { mode: FileType::Directory.as_raw_mode() | 0o755, ..Status::default() };
         self.directory(&Entry { parent, name, path, status: &status }, None)
     }
@@ -147,8 +177,7 @@ impl Walk<'_> {
         let numbers = [status.identity.1, status.ctime.0 as u64, status.ctime.1.into()];
         self.fingerprint.add(&[entry.path, numbers.map(u64::to_le_bytes).as_flattened()]);
 
-        let has_links = status.kind() != FileType::Directory && status.links > 1;
-        if !has_links || self.counted_links.insert(status.identity) {
+        if !status.has_links() || self.counted_links.insert(status.identity) {
             self.survey.bytes = self.survey.bytes.saturating_add(status.allocated);
         }
         self.survey.has_holes |= status.kind() == FileType::RegularFile && status.allocated < status.size;

@@ -55,6 +55,15 @@ pub fn hostname(node: &Node) -> Option<&String> {
     node.metadata.labels.as_ref()?.get(HOSTNAME)
 }
 
+fn check_mounts(left_out: &[String], request: &Request) -> Result<()> {
+    ensure!(
+        left_out.is_empty() || request.force,
+        "a move would leave out what is mounted inside the volume, at {}. Unmount that, or pass --force to move the rest",
+        left_out.join(", ")
+    );
+    Ok(())
+}
+
 impl Job {
     /// Goes on with the record's operation, if it has one. Returns the outcome's message.
     pub async fn relocate(&self, objects: &Objects, request: &Request) -> Result<String> {
@@ -180,7 +189,7 @@ impl Job {
         let (forecast, stopped) = self.hold(legs, route).await?;
         let mut prepared = Vec::new();
         for (leg, (source, session)) in legs.iter().zip(sessions) {
-            prepared.push(self.naming(leg, leg.job.copy_last_changes(leg, source, session).await)?);
+            prepared.push(self.naming(leg, leg.job.copy_last_changes(leg, request, source, session).await)?);
         }
         self.confirm(&forecast, route, stopped).await?;
         Ok((prepared, stopped))
@@ -201,7 +210,8 @@ impl Job {
         let mut session = self.open_session(&target.node, &operation.id).await?;
         self.begin(operation, &objects.place).await?;
 
-        let bytes = source.call(Step::Measure).await?.bytes;
+        let Reply { bytes, left_out, .. } = source.call(Step::Measure).await?;
+        check_mounts(&left_out, request)?;
         session.call(Step::Prepare { bytes: if request.force { 0 } else { bytes } }).await?;
 
         self.slot.set_step("copying");
@@ -209,7 +219,8 @@ impl Job {
         let mut previous = Duration::MAX;
         for _ in 0..MAX_LIVE_PASSES {
             let started = Instant::now();
-            source.send_pass(&mut session).await?;
+            let (sent, _) = source.send_pass(&mut session).await?;
+            check_mounts(&sent.left_out, request)?;
 
             // Once passes stop getting shorter, the pods write as fast as the copy catches up.
             let elapsed = started.elapsed();
@@ -224,6 +235,7 @@ impl Job {
     async fn copy_last_changes(
         &self,
         leg: &Leg<'_>,
+        request: &Request,
         mut source: Session,
         mut session: Session,
     ) -> Result<Prepared> {
@@ -242,8 +254,14 @@ impl Job {
             target.node
         );
 
+        check_mounts(&sent.left_out, request)?;
+        let result = if sent.left_out.is_empty() {
+            "and verified the copy".to_owned()
+        } else {
+            format!("but left out what is mounted inside the volume, at {}", sent.left_out.join(", "))
+        };
         let summary = format!(
-            "moved {} from node {from} to node {}, and verified the copy",
+            "moved {} from node {from} to node {}, {result}",
             describe_bytes(sent.bytes),
             target.node
         );

@@ -24,8 +24,8 @@ use transport::stream::Stream;
 
 use crate::progress::Progress;
 use crate::protocol::{
-    self, MAX_MESSAGE_BYTES, NEXT, Order, PASS, Reply, Step, TOTAL, describe_error, read_body, respond,
-    streamed,
+    self, HOLES, MAX_MESSAGE_BYTES, NEXT, Order, PASS, Reply, Step, TOTAL, describe_error, read_body,
+    respond, streamed,
 };
 use crate::repository::Gateway;
 
@@ -208,7 +208,9 @@ impl Shared {
         let response = if request.uri().path() == NEXT {
             self.exchange(request.into_body()).await
         } else if request.uri().path() == TOTAL {
-            self.note_total(request.into_body()).await
+            self.note(Progress::set_total, request.into_body()).await
+        } else if request.uri().path() == HOLES {
+            self.note(Progress::set_holes, request.into_body()).await
         } else {
             match self.take_grant(request.uri().path() == PASS) {
                 Grant::Repository(gateway) => Ok(gateway.handle(request).await),
@@ -230,8 +232,8 @@ impl Shared {
         }
     }
 
-    async fn note_total(&self, body: Incoming) -> Result<Response<Body>> {
-        self.progress.set_total(serde_json::from_slice(&read_body(body, MAX_MESSAGE_BYTES).await?)?);
+    async fn note(&self, set: fn(&Progress, u64), body: Incoming) -> Result<Response<Body>> {
+        set(&self.progress, serde_json::from_slice(&read_body(body, MAX_MESSAGE_BYTES).await?)?);
         Ok(respond(StatusCode::OK, ""))
     }
 

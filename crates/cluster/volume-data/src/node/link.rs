@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use transport::stream::Stream;
 
 use crate::protocol::{
-    self, MAX_MESSAGE_BYTES, NEXT, Order, Reply, TOTAL, describe_error, full, read_body, respond,
+    self, MAX_MESSAGE_BYTES, NEXT, Order, Reply, describe_error, full, read_body, respond,
 };
 
 #[derive(Clone)]
@@ -56,8 +56,8 @@ impl Link {
     }
 
     /// Tells the controller how much the current step has to read. For 0.5: its servers refuse that, which does no harm.
-    pub async fn report_total(&self, bytes: u64) -> Result<()> {
-        let request = Self::request(Method::POST, TOTAL, full(bytes.to_string()))?;
+    pub async fn report(&self, path: &str, bytes: u64) -> Result<()> {
+        let request = Self::request(Method::POST, path, full(bytes.to_string()))?;
         self.0.clone().send_request(request).await?;
         Ok(())
     }

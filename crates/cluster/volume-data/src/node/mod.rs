@@ -135,7 +135,11 @@ impl Session {
             Step::Measure => {
                 let path = self.source(&volume, &operation, born).await?;
                 let survey = self.blocking(move || Ok(file_tree::survey(&path)?)).await?;
-                Ok(Reply { bytes: survey.bytes, ..Reply::default() })
+                Ok(Reply {
+                    bytes: survey.bytes,
+                    left_out: transfer::describe_mounts(&survey.mounts),
+                    ..Reply::default()
+                })
             }
             Step::AwaitRelease => {
                 let path = PathBuf::from(place_of(&volume.object)?.path);
@@ -324,11 +328,12 @@ impl Session {
         self.blocking(move || {
             let is_removed = match &leftover.fate {
                 Fate::Remove => true,
-                Fate::RemoveIfUnchanged(copied) => {
-                    path.is_present()
-                        && file_tree::survey(&offload::fs::canonicalize(&path)?)?.fingerprint == *copied
+                Fate::RemoveIfUnchanged(copied) if path.is_present() => {
+                    // Neither what is mounted in it nor what that covers was copied.
+                    let survey = file_tree::survey(&offload::fs::canonicalize(&path)?)?;
+                    survey.fingerprint == *copied && survey.mounts.is_empty()
                 }
-                Fate::SetAside | Fate::Keep => false,
+                Fate::RemoveIfUnchanged(_) | Fate::SetAside | Fate::Keep => false,
             };
 
             // Only what is incomplete, or what a user has discarded, is erased at once.

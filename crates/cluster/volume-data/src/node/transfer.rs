@@ -15,6 +15,17 @@ use crate::protocol::{PASS, Reply, full, streamed};
 
 const PIECE_BYTES: usize = 256 << 10;
 const QUEUED_PIECES: usize = 8;
+/// Eight of them fit into a reply, and into an event.
+const MAX_MOUNT_BYTES: usize = 80;
+
+/// For [`Reply::left_out`]. A pod chooses the names, so they are shortened, and all but printable ASCII is escaped.
+pub(super) fn describe_mounts(mounts: &[PathBuf]) -> Vec<String> {
+    let describe = |path: &PathBuf| {
+        let name = path.as_os_str().as_encoded_bytes().escape_ascii().to_string();
+        if name.len() > MAX_MOUNT_BYTES { format!("{}...", &name[..MAX_MOUNT_BYTES]) } else { name }
+    };
+    mounts.iter().map(describe).collect()
+}
 
 struct ChannelWriter(mpsc::Sender<Bytes>);
 
@@ -69,6 +80,7 @@ impl Session {
             bytes: pass.bytes,
             digest: pass.digest,
             fingerprint: pass.fingerprint,
+            left_out: describe_mounts(&pass.mounts),
             ..Reply::default()
         })
     }
@@ -98,5 +110,16 @@ impl Session {
         let (receiver, digest) = written?;
         self.receiver = Some(receiver);
         Ok(Reply { digest, ..Reply::default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_of_mounts_are_short_and_printable() {
+        let names = describe_mounts(&["a/\x1b[2J\n".into(), "d/".repeat(2000).into()]);
+        assert_eq!(names, [r"a/\x1b[2J\n".to_owned(), "d/".repeat(40) + "..."]);
     }
 }

@@ -1,6 +1,6 @@
 //! Change detection.
 
-use file_tree::{Baseline, Error, Limit, has_backdated_changes, survey};
+use file_tree::{Baseline, Comparison, Error, Limit, Manifest, Uncovered, survey};
 
 use crate::support::{Disk, Python, describe, number, populate, shell};
 
@@ -19,7 +19,7 @@ fn every_kind_of_change_is_noticed() {
         "touch empty/new",
         "chown 7 .",
     ] {
-        let baseline = Baseline::take(&root).unwrap();
+        let baseline = Baseline::take(&root, &Manifest::default()).unwrap();
         assert!(baseline.is_unchanged(&root).unwrap(), "before {change}");
         assert_eq!(baseline.survey(), &survey(&root).unwrap());
 
@@ -37,7 +37,7 @@ fn a_change_within_the_same_second_is_noticed_where_timestamps_have_no_fraction(
     let root = top.join("root");
     shell(&root, "echo one > file");
 
-    let baseline = Baseline::take(&root).unwrap();
+    let baseline = Baseline::take(&root, &Manifest::default()).unwrap();
     assert!(baseline.is_unchanged(&root).unwrap());
     shell(&root, "echo two > file");
     assert!(!baseline.is_unchanged(&root).unwrap());
@@ -50,7 +50,7 @@ fn a_write_to_a_page_that_was_dirty_is_noticed() {
         let root = disk.directory("root");
         let mut writer = Python::with_mapping(&root);
 
-        let baseline = Baseline::take(&root).unwrap();
+        let baseline = Baseline::take(&root, &Manifest::default()).unwrap();
         writer.run("m[0:5] = b'again'");
         assert!(!baseline.is_unchanged(&root).unwrap(), "{kind}");
     }
@@ -62,7 +62,7 @@ fn touching_changes_only_the_ctimes_of_changed_files() {
     let root = disk.directory("root");
     populate(&root);
     let mut writer = Python::with_mapping(&root);
-    let baseline = Baseline::take(&root).unwrap();
+    let baseline = Baseline::take(&root, &Manifest::default()).unwrap();
     writer.run("m[0:5] = b'again'");
     shell(&root, "setfattr -n user.new program; chmod 600 fifo");
 
@@ -95,16 +95,60 @@ fn a_survey_agrees_with_du_and_survives_a_new_mount() {
 }
 
 #[test]
-fn only_a_regular_file_with_an_earlier_mtime_is_backdated() {
-    let root = tempfile::tempdir().unwrap();
-    let root = root.path();
-    let since =
-        number(root, "mkdir directory; touch file; touch -d 2001-01-01 directory; stat -c %Y file") as i64;
-    assert!(!has_backdated_changes(root, since).unwrap());
+fn a_file_with_the_size_and_mtime_of_a_saved_one_is_deceptive() {
+    let disk = Disk::new("ext4");
+    let root = disk.directory("root");
+    shell(
+        &root,
+        "mkdir old new; echo 0 | tee kept set grown > old/file; echo 1 > new/file; touch -d 1985-10-26 * */*",
+    );
+    let saved = Baseline::take(&root, &Manifest::default()).unwrap().manifest();
 
-    shell(root, "touch -d 2001-01-01 directory/file");
-    assert!(has_backdated_changes(root, since).unwrap());
-    assert!(!has_backdated_changes(root, since + 3600).unwrap());
+    shell(&root, "mv old older; mv new old; echo 1 > set; touch -r kept set; echo 1 >> grown");
+    let comparison = Baseline::take(&root, &saved).unwrap().forecast().comparison;
+    assert_eq!(comparison, Comparison { files: 5, saved: 1, deceptive: 2 });
+}
+
+#[test]
+fn of_a_snapshot_of_a_changing_tree_only_undisturbed_files_count_as_saved() {
+    let disk = Disk::new("ext4");
+    let root = disk.directory("root");
+    shell(&root, "mkdir calm swapped; touch calm/file calm/during calm/after swapped/file");
+    let baseline = Baseline::take(&root, &Manifest::default()).unwrap();
+
+    shell(&root, "mv swapped away; mv away swapped; echo 1 > calm/during; echo 1 > calm/after");
+    let remainder = baseline.remainder(&root).unwrap();
+    assert!(remainder.may_have_renames);
+
+    shell(&root, "echo 2 > calm/after");
+    let comparison = Baseline::take(&root, &remainder.manifest).unwrap().forecast().comparison;
+    assert_eq!(comparison, Comparison { files: 4, saved: 1, deceptive: 2 });
+}
+
+#[test]
+fn a_damaged_manifest_is_not_read() {
+    let disk = Disk::new("ext4");
+    let root = disk.directory("root");
+    populate(&root);
+    let manifest = Baseline::take(&root, &Manifest::default()).unwrap().manifest();
+    let mut bytes = manifest.encode();
+    assert_eq!(Manifest::decode(&bytes).as_ref(), Some(&*manifest));
+
+    assert!((0..bytes.len()).all(|length| Manifest::decode(&bytes[..length]).is_none()));
+    bytes[40] ^= 1;
+    assert_eq!(Manifest::decode(&bytes), None);
+}
+
+#[test]
+fn mounts_are_reported_and_can_be_looked_below() {
+    let disk = Disk::new("ext4");
+    let root = disk.directory("root");
+    shell(&root, "mkdir -p a/disk; echo covered > a/disk/file; touch one other");
+    let covered = survey(&root).unwrap();
+
+    shell(&root, "mount -t tmpfs tmpfs a/disk; mount --bind other one");
+    assert_eq!(survey(&root).unwrap().mounts, ["a/disk", "one"].map(std::path::PathBuf::from));
+    assert_eq!(survey(&Uncovered::new(&root).unwrap().path()).unwrap(), covered);
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 mod baseline;
 mod clones;
+mod disguises;
+mod exactness;
 mod holes;
 mod moves;
 mod races;

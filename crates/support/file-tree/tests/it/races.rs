@@ -4,9 +4,10 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use file_tree::{Baseline, Cloner};
+use file_tree::{Baseline, Cloner, Manifest, Method, Scope};
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, OFlags, RenameFlags, XattrFlags};
 
 use crate::support::{Disk, Move, assert_same, describe, shell};
@@ -101,7 +102,8 @@ fn a_quiet_pass_repairs_whatever_happened_before() {
         let [source, moved, cloned] = ["source", "moved", "cloned"].map(|name| disk.directory(name));
         let mut mutator = Mutator { root: source.clone(), state: seed, applied: 0 };
         let mut moving = Move::new(&source, &moved);
-        let mut cloner = (kind != "ext4").then(|| Cloner::new(&source, &cloned).unwrap());
+        let method = if kind == "ext4" { Method::Copy { max_bytes: u64::MAX } } else { Method::Reflink };
+        let mut cloner = Cloner::new(&source, &cloned, method, Arc::default()).unwrap();
 
         for round in 0..12 {
             println!("seed {seed}, round {round}");
@@ -111,17 +113,16 @@ fn a_quiet_pass_repairs_whatever_happened_before() {
             } else {
                 let passes = || {
                     moving.live_pass();
-                    cloner.iter_mut().for_each(|cloner| cloner.pass(&|| false).unwrap());
+                    cloner.pass(&|| false).unwrap();
+                    cloner.pass_while_paused(Scope::Hot, &|| false).unwrap();
                 };
                 while_changing(|| mutator.mutate(), passes);
             }
 
             moving.quiet_pass();
             assert_same(&source, &moved);
-            if let Some(cloner) = &mut cloner {
-                cloner.pass(&|| false).unwrap();
-                assert_same(&source, &cloned);
-            }
+            cloner.pass(&|| false).unwrap();
+            assert_same(&source, &cloned);
         }
         assert!(mutator.applied > 50);
     }
@@ -145,7 +146,7 @@ fn swapping_entries_for_symlinks_and_fifos_leads_nowhere() {
         }
     };
     let mut moving = Move::new(&source, &moved);
-    let mut cloner = Cloner::new(&source, &cloned).unwrap();
+    let mut cloner = Cloner::new(&source, &cloned, Method::Reflink, Arc::default()).unwrap();
     while_changing(swap, || {
         for _ in 0..12 {
             let mut stream = Vec::new();
@@ -155,7 +156,7 @@ fn swapping_entries_for_symlinks_and_fifos_leads_nowhere() {
 
             cloner.pass(&|| false).unwrap();
             assert_eq!(shell(&cloned, "find . -type f -exec cat {} + | sed /data/d").trim(), "");
-            Baseline::take(&source).unwrap().touch_changed(&source).unwrap();
+            Baseline::take(&source, &Manifest::default()).unwrap().touch_changed(&source).unwrap();
         }
     });
 

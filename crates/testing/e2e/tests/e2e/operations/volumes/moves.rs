@@ -358,3 +358,28 @@ fn a_team_restores_its_own_volumes_and_reaches_no_others() {
     server.wait_for("skiff kubectl get pvc db -n shop", "NotFound");
     server.run(&format!("skiff {from_earlier}; test -s {DIRECTORY}/log"));
 }
+
+#[test]
+fn a_mount_inside_a_volume_is_named_and_never_verified_or_erased() {
+    let network = network("volume-mount");
+    let [server, agent] = &[SERVER, AGENT].map(|(name, address)| Host::start(&network, name, address));
+    server.equip(&["busybox"]);
+    agent.equip(&["busybox"]);
+    server.install_server(REPOSITORY);
+    server.start_counter();
+    agent.join(server);
+    server.run(&format!("cd {DIRECTORY}; mkdir disk; mount -t tmpfs tmpfs disk; echo rows >disk/table"));
+
+    assert_shows(&server.volume("backup db"), "it leaves out what is mounted inside the volume, at disk");
+
+    let pods = || server.run("skiff kubectl get pods -n shop -o name");
+    let before = pods();
+    server.assert_refused("move db --to agent-1", "mounted inside the volume, at disk. Unmount that");
+    assert_eq!(pods(), before);
+
+    let moved = server.volume("move db --to agent-1 --force");
+    assert_shows(&moved, "but left out what is mounted inside the volume, at disk");
+    assert!(!moved.contains("verified"), "{moved}");
+    server.wait_for_counter("agent-1");
+    assert_eq!(server.run("cat /var/lib/skiff/storage/*replaced*/disk/table"), "rows");
+}

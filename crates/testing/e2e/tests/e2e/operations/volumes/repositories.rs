@@ -109,6 +109,8 @@ fn restic_comes_from_its_image_and_a_long_pause_is_cut_short() {
     let server = Host::start(&network, SERVER.0, SERVER.1);
     server.equip(&["busybox"]);
     server.run("cp /usr/bin/restic real-restic; mount --bind /dev/null /usr/bin/restic");
+    // Only there does restic itself run during the pause of so small a volume.
+    server.run("mkdir -p /var/lib/skiff/storage; mount -t tmpfs tmpfs /var/lib/skiff/storage");
     server.install_server(REPOSITORY);
     let probe = "livenessProbe: {exec: {command: [busybox, 'true']}, periodSeconds: 1, timeoutSeconds: 4, failureThreshold: 1}";
     server.create(&[claim("db"), deployment("db", &format!("{COUNTER}, {probe}"))]);

@@ -66,3 +66,19 @@ impl Progress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_holes_are_mentioned() {
+        let progress = Progress::default();
+        progress.set_total(4096);
+        progress.set_holes(1 << 30);
+        assert_eq!(progress.describe().unwrap(), "0.0 KiB of at most 4.0 KiB");
+
+        progress.set_holes(8 << 40);
+        assert!(progress.describe().unwrap().ends_with("reads 8.0 TiB of holes in sparse files"));
+    }
+}

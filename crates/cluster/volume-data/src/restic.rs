@@ -194,7 +194,12 @@ impl Restic {
             View { source: root.clone(), at: root.clone(), is_writable },
             View { source: directory.to_owned(), at: root.join("data"), is_writable },
         ];
-        Command { confinement: Some(Confinement { directory: root, views }), ..self.command(args) }
+        let mut command = self.command(args);
+        command.confinement = Some(Confinement { directory: root, views });
+
+        // Its buffers take most of its memory here, so an eager collector would only cost time.
+        command.env.insert("GOGC".into(), "100".into());
+        command
     }
 }
 

@@ -140,6 +140,18 @@ fn a_damaged_manifest_is_not_read() {
 }
 
 #[test]
+fn a_manifest_of_format_1_is_read() {
+    let manifest =
+        Manifest::decode(include_bytes!("../../../../testing/e2e/fixtures/volumes/manifest-1")).unwrap();
+    assert!(manifest.is_of_copy());
+
+    let root = tempfile::tempdir().unwrap();
+    shell(root.path(), "echo text | tee file > other; touch -d @499162500 file other");
+    let comparison = Baseline::take(root.path(), &manifest).unwrap().forecast().comparison;
+    assert_eq!(comparison, Comparison { files: 2, saved: 0, deceptive: 1 });
+}
+
+#[test]
 fn mounts_are_reported_and_can_be_looked_below() {
     let disk = Disk::new("ext4");
     let root = disk.directory("root");

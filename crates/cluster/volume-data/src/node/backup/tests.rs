@@ -21,6 +21,9 @@ use super::*;
 use crate::repository::{Access, Files, Gateway};
 use crate::restic::{self, Program};
 
+const EMPTY_REPOSITORY: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../testing/e2e/fixtures/volumes/empty-repository");
+
 /// A volume, its repository, and a node on which the test plays the pod.
 struct Site {
     volume: PathBuf,
@@ -88,6 +91,7 @@ impl Site {
     async fn new(disk: &Disk, seed: u64) -> Site {
         let [volume, scratch, restored, repository, data] =
             ["volume", "scratch", "restored", "repository", "data"].map(|name| disk.directory(name));
+        shell(&repository, &format!("cp -r {EMPTY_REPOSITORY} claim"));
         let files = Files::new(Arc::new(Store::Directory(repository)), "claim".to_owned(), Arc::default());
         let gateway = Gateway::new(files, Access::Full, BTreeSet::new(), "/proc".into());
         let last_saved = Arc::default();
@@ -102,7 +106,6 @@ impl Site {
             Restic::start(program, "password".to_owned(), data.join("work"), backend, &Entropy::from_os())
                 .await
                 .unwrap();
-        restic::run(&restic.command(&["init"])).await.unwrap();
 
         let pod = Pod {
             disguiser: Disguiser::new(&volume, seed),
@@ -178,7 +181,9 @@ fn on_site(kind: &str, seed: u64, test: impl AsyncFnOnce(Site)) {
 async fn back_up_after_random_changes(site: Site) {
     let mut saved = site.back_up(None, 0).await;
     // Idle or not, and how often the pod writes during the backup.
-    for (is_idle, writes) in [(false, 0), (false, 20), (true, 0), (true, 20), (false, 3)] {
+    for (is_idle, writes) in
+        [(false, 0), (false, 20), (true, 0), (true, 20), (false, 3), (false, 6), (true, 2), (false, 0)]
+    {
         println!("idle: {is_idle}, writes: {writes}");
         site.pod.lock().disguiser.change(4);
         if is_idle {

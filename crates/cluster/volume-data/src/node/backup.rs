@@ -13,7 +13,7 @@ use kubelet::volume_sessions::Pause;
 use offload::Mutex;
 use pod_rules::volume_record::Sibling;
 
-use self::instant::{Backup, Node, Snapshot};
+use self::instant::{Backup, Node, Saved};
 use self::manifests::Manifests;
 use super::transfer::describe_mounts;
 use super::{Session, Volume};
@@ -58,9 +58,8 @@ impl Session {
             max_pause,
             label,
         };
-        let saved = backup.run(parent).await?;
 
-        let snapshot: Snapshot = saved.snapshot;
+        let Saved { snapshot, survey, paused } = backup.run(parent).await?;
         if let Err(error) = self.blocking(move || manifests.store(&snapshot, parent_id.as_deref())).await {
             tracing::warn!(
                 volume = volume.name,
@@ -69,9 +68,8 @@ impl Session {
             );
         }
 
-        let survey = saved.survey;
         Ok(Reply {
-            paused: saved.paused,
+            paused,
             contents: Some(Contents {
                 bytes: survey.bytes,
                 has_holes: survey.has_holes,

@@ -319,11 +319,14 @@ impl<N: Node> Attempt<'_, N> {
         bail!(PauseError::KeptChanging)
     }
 
-    /// `None` if restic may have read a placeholder.
+    /// `None` if restic may have read a placeholder, or skipped a changed file.
     async fn save_copy(&self, cloner: &SharedCloner, method: Method) -> Result<Option<(Snapshot, Survey)>> {
         let describing = self.on_copy(cloner, |cloner, _| Ok((cloner.survey().clone(), cloner.comparison())));
         let (survey, files) = describing.await?;
         let has_placeholders = method != Method::Reflink && files.saved > 0;
+        let is_expected = |run: &Run, reusable| {
+            if has_placeholders { run.reused == reusable } else { run.reused <= reusable }
+        };
 
         let mut parent = self.parent.as_ref().map(|parent| parent.id.clone());
         if files.saved == 0 && files.deceptive > 0 {
@@ -343,7 +346,7 @@ impl<N: Node> Attempt<'_, N> {
             let hidden = self.on_copy(cloner, move |cloner, _| cloner.hide_deceptive(&place)).await?;
 
             let run = save(parent).await?;
-            if has_placeholders && run.reused != reusable {
+            if !is_expected(&run, reusable) {
                 return Ok(None);
             }
             self.backup.node.blocking(move || Ok(hidden.put_back()?)).await?;
@@ -351,7 +354,7 @@ impl<N: Node> Attempt<'_, N> {
         }
 
         let run = save(parent).await?;
-        if has_placeholders && run.reused != reusable {
+        if !is_expected(&run, reusable) {
             return Ok(None);
         }
         let manifest = Arc::new(self.on_copy(cloner, |cloner, _| Ok(cloner.manifest())).await?);

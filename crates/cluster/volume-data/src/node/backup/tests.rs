@@ -15,7 +15,7 @@ use file_tree::{Baseline, Manifest};
 use offload::IoMutex;
 
 use self::disguises::Disguiser;
-use self::instant::Saved;
+use self::instant::Snapshot;
 use self::support::{Disk, describe, shell};
 use super::*;
 use crate::repository::{Access, Files, Gateway};
@@ -211,7 +211,7 @@ fn a_backup_is_one_instant_without_space_for_a_copy() {
 #[test]
 fn an_idle_volume_that_was_copied_is_compared_in_place_without_a_pause() {
     on_site("ext4", 4, async |site| {
-        let copied = site.back_up(None, 0).await;
+        let copied = site.back_up(None, 1).await;
         assert!(copied.snapshot.manifest.is_of_copy());
 
         site.wait_until_idle().await;

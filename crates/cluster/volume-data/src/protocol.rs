@@ -41,8 +41,6 @@ pub const CONNECTION_BYTES: u32 = 8 * STREAM_BYTES;
 pub const FRAME_BYTES: u32 = 256 << 10;
 /// The limit on an order and on a reply.
 pub const MAX_MESSAGE_BYTES: usize = 16 << 10;
-/// The limit on what a node notes with a backup.
-pub const MAX_MEMO_BYTES: usize = 256;
 /// Why a volume is neither backed up nor moved.
 pub const FILES_MISSING: &str = "the volume's directory is another one than before, and lacks its files; a copy may have been \
     interrupted. Bring the data back, or start its pod and follow `skiff why`";
@@ -114,8 +112,6 @@ pub struct Label {
 pub struct Contents {
     pub bytes: u64,
     pub has_holes: bool,
-    /// Comes back as [`Parent::memo`]. At most [`MAX_MEMO_BYTES`].
-    pub memo: String,
 }
 
 /// A deleted volume, as its node describes it.
@@ -132,9 +128,6 @@ pub struct Parent {
     pub id: String,
     /// For 0.5: its agents need it. It is by the server's clock.
     pub time: Timestamp,
-    /// What the node that took it has noted; empty if that is not known.
-    #[serde(default)]
-    pub memo: String,
 }
 
 /// Each step sets the fields that it has a result for.

@@ -10,9 +10,7 @@ use pod_rules::volume_status::Action;
 
 use super::job::{Job, Objects};
 use super::plan;
-use crate::protocol::{
-    BackupOrder, Label, MAX_MEMO_BYTES, Parent, Reply, Step, describe_bytes, describe_error,
-};
+use crate::protocol::{BackupOrder, Label, Parent, Reply, Step, describe_bytes, describe_error};
 use crate::repository::{Access, Catalog, ClaimRepository, Entry, Purpose, WriteRefused};
 
 /// For this long, scheduled backups share one snapshot of the cluster.
@@ -185,7 +183,7 @@ impl Job {
         let parent = catalog.newest_sound().cloned();
         let order = BackupOrder {
             password: repository.password.clone(),
-            parent: parent.map(|Entry { id, time, memo, .. }| Parent { id, time, memo }),
+            parent: parent.map(|Entry { id, time, .. }| Parent { id, time }),
             max_pause: plan::max_pause(&objects.claim)?,
             label: Some(Label { tags: entry.identity_tags(), time: entry.time }),
         };
@@ -206,10 +204,7 @@ impl Job {
         self.environment.repositories()?.confirm_writer(repository).await?;
         entry.id = gateway.publish().await?;
         match &reply.contents {
-            Some(contents) => {
-                (entry.bytes, entry.has_holes) = (contents.bytes, contents.has_holes);
-                entry.memo = contents.memo[..contents.memo.floor_char_boundary(MAX_MEMO_BYTES)].to_owned();
-            }
+            Some(contents) => (entry.bytes, entry.has_holes) = (contents.bytes, contents.has_holes),
             // For 0.5: its agents say that only in the snapshot's tags.
             None => {
                 let listed = repository.read_catalog().await?;

@@ -70,11 +70,7 @@ impl Session {
 
         Ok(Reply {
             paused,
-            contents: Some(Contents {
-                bytes: survey.bytes,
-                has_holes: survey.has_holes,
-                ..Contents::default()
-            }),
+            contents: Some(Contents { bytes: survey.bytes, has_holes: survey.has_holes }),
             left_out: describe_mounts(&survey.mounts),
             ..Reply::default()
         })

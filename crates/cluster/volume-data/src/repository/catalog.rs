@@ -43,8 +43,6 @@ pub struct Entry {
     pub time: Timestamp,
     pub bytes: u64,
     pub has_holes: bool,
-    /// What its node wants to be told when it compares the files with it.
-    pub memo: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged_since: Option<Timestamp>,
 }

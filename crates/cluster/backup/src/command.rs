@@ -1,5 +1,6 @@
 //! `skiff snapshot`.
 
+use std::collections::BTreeMap;
 use std::io::Seek as _;
 use std::path::{Path, PathBuf};
 
@@ -9,24 +10,26 @@ use datastore::DatastoreFlags;
 use offload::PathExt;
 use offload::fs::File;
 use settings::command_line::CommandLine;
-use settings::config_file::ConfigFileFlags;
+use settings::config_file::{self, ConfigFileFlags};
 use settings::recorded::Recorded;
 use tokio_util::sync::CancellationToken;
 
-use crate::archive::{self, Damaged, FORMAT, Header, Reader, WrongPassphrase};
-use crate::flags::{StorageFlags, check_s3_is_complete, parse_name};
+use crate::archive::{self, Damaged, FORMAT, Header, Reader, Verified, WrongPassphrase};
+use crate::flags::{BUCKET_FLAGS, CONNECTION_FLAGS, StorageFlags, check_s3_is_complete, parse_name};
 use crate::in_repository::{self, LATEST};
-use crate::record::{GivenFlags, ServerRecord};
+use crate::record::{CREDENTIALS, GivenFlags, ServerRecord};
 use crate::repository::{Location, Store};
 use crate::retention::Pruned;
 use crate::s3::Bucket;
 use crate::save::Installation;
+use crate::server_settings::{Destination, FlagValues};
 use crate::space::lacks_space;
 use crate::support::{format_unix_time, print_line, run_interruptibly};
 use crate::{directory, listing, restore, unsealed};
 
 /// How many of the repository's snapshots are tried with a passphrase that does not open the newest.
 const MAX_ALTERNATIVES: usize = 20;
+const DEFAULT_DATA_DIR: &str = "/var/lib/skiff";
 
 /// The short spellings of the server's flags, as in `k3s etcd-snapshot`.
 const ALIASES: [&str; 21] = [
@@ -60,19 +63,22 @@ pub struct SnapshotFlags {
     #[command(flatten)]
     config: ConfigFileFlags,
     /// Data directory of the server; the installed service's takes the place of the default
-    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = "/var/lib/skiff")]
+    #[arg(long, short = 'd', env = "SKIFF_DATA_DIR", default_value = DEFAULT_DATA_DIR)]
     data_dir: PathBuf,
-    /// Node name in the names of snapshots; defaults to the server's
+    /// Node name in the names of snapshots, or for a restore on a new machine; defaults to the server's
     #[arg(long)]
     node_name: Option<String>,
     #[command(flatten)]
     storage: Recorded<StorageFlags>,
     #[command(flatten)]
-    datastore: DatastoreFlags,
+    datastore: Recorded<DatastoreFlags>,
     #[command(subcommand)]
     command: SnapshotCommand,
     #[arg(skip)]
     given: GivenFlags,
+    /// `--config`, if that was given.
+    #[arg(skip)]
+    named_config: Option<PathBuf>,
 }
 
 fn share_with_subcommands(flag: Arg) -> Arg {
@@ -104,15 +110,16 @@ enum SnapshotCommand {
         /// Path of a snapshot, its name in `skiff snapshot list`, or latest-in-repository
         snapshot: PathBuf,
     },
-    /// Restore a snapshot into a stopped server's data directory, and with --datastore-endpoint into an empty etcd
+    /// Restore a snapshot into a stopped server's data directory, and with --datastore-endpoint into an empty etcd; a new machine
+    /// also gets the server's settings
     Restore {
         /// Path of a snapshot, its name in `skiff snapshot list`, or latest-in-repository
         snapshot: PathBuf,
         /// Replace the cluster in the data directory; its files are kept in DATA_DIR/server/replaced-TIME
         #[arg(long)]
         force: bool,
-        /// The original cluster is gone, and this one takes over its volume repository; without this it only reads that, as a
-        /// rehearsal should
+        /// The original cluster is gone, and this one takes over its volume repository, its bucket and its addresses; without
+        /// this, the restore is a rehearsal that leaves them alone
         #[arg(long, conflicts_with = "only")]
         take_over: bool,
         /// Restore only this file, such as server/tls/ca.pem, and keep the store; can be repeated
@@ -136,21 +143,29 @@ enum SnapshotCommand {
     },
 }
 
-/// Finds the `--data-dir` of this machine's service. The binary provides this, since it knows the installer.
-pub type ServiceDataDir = fn() -> Result<Option<PathBuf>>;
+/// This machine's service of `skiff server`. The binary provides this, since it knows the installer and all flags.
+#[derive(Clone, Copy)]
+pub struct ServerService {
+    /// Finds its `--data-dir`.
+    pub data_dir: fn() -> Result<Option<PathBuf>>,
+    /// Gives it those of these variables that it lacks, even before it is installed.
+    pub add_variables: fn(&BTreeMap<String, String>) -> Result<()>,
+    /// The long names of all flags that it could have.
+    pub flag_names: fn() -> Vec<String>,
+}
 
 /// Runs the subcommand.
 pub async fn run(
     mut flags: SnapshotFlags,
-    service_data_dir: ServiceDataDir,
+    service: ServerService,
     shutdown: CancellationToken,
 ) -> Result<()> {
     if !flags.given.overrides_server("data-dir")
-        && let Some(data_dir) = service_data_dir()?
+        && let Some(data_dir) = (service.data_dir)()?
     {
         flags.data_dir = data_dir;
     }
-    run_interruptibly(shutdown, Box::new(move || run_blocking(flags))).await
+    run_interruptibly(shutdown, Box::new(move || run_blocking(flags, service))).await
 }
 
 impl SnapshotFlags {
@@ -162,6 +177,67 @@ impl SnapshotFlags {
                 self.given.0.insert(name.to_owned());
             }
         }
+        self.named_config = line.given("config").map(PathBuf::from);
+    }
+
+    /// Where a restore writes settings, if it is meant to make this machine a server.
+    fn destination(
+        &self,
+        installation: &Installation,
+        service: ServerService,
+        take_over: bool,
+    ) -> Result<Option<Destination>> {
+        // For 0.5: its procedures restore a file, and then start the server with flags of their own.
+        let is_recovery = take_over || installation.storage.repository_address().is_some();
+        if !is_recovery && self.named_config.is_none() {
+            return Ok(None);
+        }
+
+        // With another data directory the command is about another installation, unless the machine has none.
+        if self.given.0.contains("data-dir") && self.named_config.is_none() {
+            let configured =
+                (service.data_dir)()?.or(config_file::machine_value("data-dir")?.map(PathBuf::from));
+            let is_empty_machine =
+                configured.is_none() && !data_dir::ownership::is_skiffs(Path::new(DEFAULT_DATA_DIR));
+            let is_machines = installation.data_dir == configured.unwrap_or_else(|| DEFAULT_DATA_DIR.into());
+            if !(is_machines || take_over && is_empty_machine) {
+                return Ok(None);
+            }
+        }
+
+        let config = self.named_config.clone().unwrap_or_else(|| config_file::DEFAULT_FILE.into());
+        Ok(Some(Destination { config, given: self.flags_for_server(installation), service }))
+    }
+
+    /// The flags of a restore that the restored server needs too.
+    fn flags_for_server(&self, installation: &Installation) -> FlagValues {
+        let storage = &installation.storage;
+        let mut names = vec!["etcd-snapshot-passphrase-file", "volume-backup-repository"];
+        if storage.uses_s3() {
+            names.extend(CREDENTIALS.into_iter().chain(CONNECTION_FLAGS));
+        }
+        // Not those of config.yaml, in which a rehearsal may have turned the bucket off.
+        let definitions = StorageFlags::augment_args(clap::Command::new("flags"));
+        let typed =
+            definitions.get_arguments().filter_map(Arg::get_long).filter(|name| self.given.0.contains(*name));
+        names.extend(typed.filter(|name| !name.starts_with("etcd-s3-") || BUCKET_FLAGS.contains(name)));
+
+        let mut values = BTreeMap::new();
+        values.extend(
+            names.into_iter().filter(|name| storage.is_given(name)).map(|name| (name, storage.value(name))),
+        );
+        let of_store = self.given.0.iter().filter(|name| name.starts_with("datastore-"));
+        values.extend(of_store.map(|name| (name.as_str(), self.datastore.value(name))));
+        if self.given.0.contains("node-name") {
+            values.insert("node-name", Some(&installation.node));
+        }
+        if installation.data_dir != Path::new(DEFAULT_DATA_DIR) {
+            values.insert("data-dir", installation.data_dir.to_str());
+        }
+        values
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), vec![value?.to_owned()])))
+            .collect()
     }
 
     /// The data directory's installation, with the settings of the server that runs on it, or that last did.
@@ -182,7 +258,7 @@ impl SnapshotFlags {
             }
         };
         let node = parse_name(&node).map_err(|error| anyhow!("--node-name: {error}"))?;
-        Ok(Installation { data_dir, node, datastore: self.datastore.clone(), storage })
+        Ok(Installation { data_dir, node, datastore: (*self.datastore).clone(), storage, settings: None })
     }
 }
 
@@ -204,14 +280,14 @@ fn check_settings(flags: &SnapshotFlags, installation: &Installation) -> Result<
     check_s3_is_complete(&installation.storage)
 }
 
-fn run_blocking(flags: SnapshotFlags) -> Result<()> {
+fn run_blocking(flags: SnapshotFlags, service: ServerService) -> Result<()> {
     let installation = flags.installation()?;
     check_settings(&flags, &installation)?;
     if !matches!(flags.command, SnapshotCommand::List | SnapshotCommand::Verify { .. }) {
         data_dir::ownership::refuse_foreign(&installation.data_dir)?;
     }
 
-    match flags.command {
+    match flags.command.clone() {
         SnapshotCommand::Save { file, name } => save(&installation, file, &name),
         SnapshotCommand::List => listing::list(&installation),
         SnapshotCommand::Verify { snapshot } => {
@@ -220,7 +296,13 @@ fn run_blocking(flags: SnapshotFlags) -> Result<()> {
         SnapshotCommand::Restore { snapshot, force, take_over, only } => {
             let mut file = open_snapshot(&installation, &snapshot)?;
             let restored = if only.is_empty() {
-                restore::restore(&installation, &mut file, restore::Consent { force, take_over })
+                let destination = flags.destination(&installation, service, take_over)?;
+                restore::restore(
+                    &installation,
+                    &mut file,
+                    restore::Consent { force, take_over },
+                    destination.as_ref(),
+                )
             } else {
                 restore::restore_files(&installation, &mut file, &only)
             };
@@ -392,8 +474,9 @@ fn download(installation: &Installation, bucket: &Bucket, name: &str) -> Result<
 
 fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
     let passphrase = installation.storage.passphrase()?;
-    let verified = archive::verify(&mut open_snapshot(installation, snapshot)?, passphrase.as_deref());
-    let (header, contents) = verified.with_context(|| snapshot.display().to_string())?;
+    let verified = archive::inspect(&mut open_snapshot(installation, snapshot)?, passphrase.as_deref());
+    let Verified { header, contents, settings, .. } =
+        verified.with_context(|| snapshot.display().to_string())?;
 
     print_line(&format!(
         "{} is intact: format {FORMAT}, revision {}, taken {} on {} by {}, {}",
@@ -411,6 +494,11 @@ fn verify(installation: &Installation, snapshot: &Path) -> Result<()> {
             contents.warn();
         }
         None => print_line("only its checksum was checked; --passphrase-file also checks that it decrypts"),
+    }
+    match settings {
+        Some(Ok(settings)) => print_line(&settings.describe()),
+        Some(Err(error)) => tracing::warn!("a restore cannot use its settings: {error:#}"),
+        None => {}
     }
     Ok(())
 }

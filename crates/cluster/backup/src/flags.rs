@@ -16,9 +16,9 @@ use crate::support::read_limited;
 const DEFAULT_DIRECTORY: &str = "server/snapshots";
 const MAX_PASSPHRASE_BYTES: u64 = 4 << 10;
 /// The flags that concern only the bucket of snapshots.
-const BUCKET_FLAGS: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-folder", "etcd-s3-retention"];
+pub(crate) const BUCKET_FLAGS: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-folder", "etcd-s3-retention"];
 /// The flags that a volume repository in S3 uses too. The keys are not among them: their variables may be meant for a cloud provider.
-const CONNECTION_FLAGS: [&str; 8] = [
+pub(crate) const CONNECTION_FLAGS: [&str; 8] = [
     "etcd-s3-endpoint",
     "etcd-s3-endpoint-ca",
     "etcd-s3-skip-ssl-verify",

@@ -79,7 +79,7 @@ fn expired(snapshots: Vec<(String, Header)>, retention: usize) -> Vec<String> {
 pub struct RepositorySnapshot {
     name: String,
     size: u64,
-    /// Whether its Secrets need the providers of an EncryptionConfiguration too.
+    /// Whether its Secrets need an EncryptionConfiguration that it does not have.
     pub needs_providers: bool,
 }
 
@@ -140,7 +140,9 @@ impl RepositorySnapshots {
             }
         };
 
-        let needs_providers = saved.contents.provider_encrypted > 0;
+        // A sealed one has that file among its server's settings.
+        let needs_providers =
+            saved.contents.provider_encrypted > 0 && !self.installation.storage.has_passphrase();
         let snapshot = RepositorySnapshot { name, size: saved.size, needs_providers };
         ensure!(snapshot.is_in(repository)?, "the repository has not kept {}", snapshot.name);
         tracing::info!(

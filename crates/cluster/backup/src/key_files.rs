@@ -49,7 +49,7 @@ pub(crate) fn check_name(name: &str, files: &KeyFiles) -> Result<()> {
     Ok(())
 }
 
-fn is_plain_component(component: &str) -> bool {
+pub(crate) fn is_plain_component(component: &str) -> bool {
     !["", ".", ".."].contains(&component) && component.len() <= 250 && !component.contains('\0')
 }
 
@@ -69,9 +69,8 @@ pub(crate) fn require_complete(files: &KeyFiles) -> Result<()> {
 }
 
 /// Reads the files that exist. Symlinks are followed. A manifest that cannot be included is skipped with a warning.
-/// `unreadable` decides about any other such file.
-pub(crate) fn collect(server: &Path, unreadable: OnUnreadable<'_>) -> Result<KeyFiles> {
-    let mut files = KeyFiles::new();
+/// `unreadable` decides about any other such file. They are added to `files`, which count towards the limits.
+pub(crate) fn collect(server: &Path, mut files: KeyFiles, unreadable: OnUnreadable<'_>) -> Result<KeyFiles> {
     for name in SINGLE_FILES.into_iter().chain(DIRECTORIES) {
         add_recursively(server, name, &mut files, unreadable)?;
     }

@@ -233,6 +233,7 @@ mod tests {
                 node: "n".to_owned(),
                 datastore: Default::default(),
                 storage,
+                settings: None,
             }
         };
 

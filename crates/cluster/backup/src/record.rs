@@ -15,13 +15,14 @@ use serde::{Deserialize, Serialize};
 use settings::recorded::Recorded;
 
 use crate::flags::StorageFlags;
+use crate::server_settings::RunningSettings;
 
 const FORMAT: u32 = 1;
 /// The flags that are of use only together, and so come from one source.
 pub(crate) const CREDENTIALS: [&str; 4] =
     ["etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "etcd-s3-credentials-file"];
 
-/// The record of the server that last started on a data directory. It is private, and in no snapshot.
+/// The record of the server that last started on a data directory. It is private, and only its `settings` are in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct ServerRecord {
@@ -38,6 +39,9 @@ pub(crate) struct ServerRecord {
     pub(crate) unsealed: Vec<String>,
     /// Whether the machine has had no passphrase since such a release. Its scripts may upload to further buckets.
     pub(crate) is_upgraded_without_passphrase: bool,
+    /// All of its settings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) settings: Option<RunningSettings>,
 }
 
 #[derive(Serialize)]

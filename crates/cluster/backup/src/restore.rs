@@ -18,10 +18,11 @@ use offload::PathExt;
 use offload::fs::{self, File};
 use store::{Disk as _, EtcdOptions, EtcdStore, FileDisk, LockError, Revision};
 
-use crate::archive::{self, Contents, Reader};
+use crate::archive::{self, Contents, Header, Reader, Verified};
 use crate::key_files::{self, KeyFiles, MANIFESTS};
 use crate::record::ServerRecord;
 use crate::save::Installation;
+use crate::server_settings::{Destination, Recovery, ServerSettings};
 use crate::support::{
     as_store_error, block_on, create_directory, dated_path, list_file_names, print_line,
     revision_after_recovery, sync_directory,
@@ -47,13 +48,19 @@ pub(crate) struct Consent {
     pub(crate) take_over: bool,
 }
 
-/// Restores the snapshot in `file`.
-pub(crate) fn restore(target: &Installation, file: &mut File, consent: Consent) -> Result<()> {
+/// Restores the snapshot in `file`. Without a `destination`, the machine's settings are not this installation's.
+pub(crate) fn restore(
+    target: &Installation,
+    file: &mut File,
+    consent: Consent,
+    destination: Option<&Destination>,
+) -> Result<()> {
     let Consent { force, take_over } = consent;
     let data_dir = &target.data_dir;
     let clock = Clock::system();
     let passphrase = target.storage.passphrase()?;
-    let (header, contents) = archive::verify(file, passphrase.as_deref()).context("nothing was changed")?;
+    let verified = archive::inspect(file, passphrase.as_deref()).context("nothing was changed")?;
+    let Verified { header, contents, nodes, settings } = verified;
     let writer = api_machinery::terminal::escape(&header.version);
     join::skew::check_stored_data(api_machinery::VERSION, &writer).context("nothing was changed")?;
     if passphrase.is_some() && !header.is_encrypted() {
@@ -96,6 +103,20 @@ pub(crate) fn restore(target: &Installation, file: &mut File, consent: Consent) 
 
     let role = if take_over { Role::Replacement } else { role_without_consent(data_dir) };
     lock.create()?;
+
+    // Before the keys, by which a repeated restore would take this machine for one of the cluster's servers.
+    let recovery = Recovery {
+        carried: &ServerSettings::default(),
+        former_node: &header.node,
+        nodes: &nodes,
+        own_node: &target.node,
+        passphrase: passphrase.as_deref(),
+        is_rehearsal: !take_over,
+        is_in_place: is_same_cluster(data_dir, &header, &existing, &reader.files),
+    };
+    let settings =
+        restore_settings(destination, recovery, settings).context("the cluster was not restored")?;
+
     pki::write_private(&data_dir.join(RESTORE_MARKER), b"1\n")?;
     let suspends_users = removals::mark_gap(data_dir, header.cluster.as_deref())?;
     let replaced_dir = dated_path(&server_dir, REPLACED, &clock);
@@ -120,14 +141,74 @@ pub(crate) fn restore(target: &Installation, file: &mut File, consent: Consent) 
     if replaced_dir.is_present() {
         print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
-    print_next_steps(had_member && is_embedded, suspends_users);
-    if role == Role::Copy {
-        print_line(
-            "this cluster only reads a volume repository, so a rehearsal is safe; if it replaces the original, run `skiff volume \
-             take-over` once it has started",
-        );
-    }
+    settings.notes.iter().for_each(|note| print_line(note));
+    print_next_steps(settings.are_complete, had_member && is_embedded, suspends_users, &role);
     Ok(())
+}
+
+/// Whether the data directory has belonged to the snapshot's cluster. Any one key may have been rotated or lost.
+fn is_same_cluster(data_dir: &Path, header: &Header, existing: &KeyFiles, restored: &KeyFiles) -> bool {
+    let own_cluster = ServerRecord::read(data_dir).and_then(|record| record.cluster);
+    let has_same_key = key_files::REQUIRED.iter().any(|name| existing.get(*name) == restored.get(*name));
+    has_same_key || (own_cluster.is_some() && own_cluster == header.cluster)
+}
+
+/// What has become of the snapshot's settings.
+#[derive(Default)]
+struct RestoredSettings {
+    /// Whether the server needs no flags.
+    are_complete: bool,
+    notes: Vec<String>,
+}
+
+impl RestoredSettings {
+    fn none(note: String) -> Self {
+        Self { are_complete: false, notes: vec![note] }
+    }
+}
+
+fn restore_settings(
+    destination: Option<&Destination>,
+    recovery: Recovery<'_>,
+    carried: Option<Result<ServerSettings>>,
+) -> Result<RestoredSettings> {
+    let Some(destination) = destination else {
+        if recovery.is_in_place || carried.is_none() {
+            return Ok(RestoredSettings::default());
+        }
+        let note = "the snapshot's settings were not written; for those, restore into the machine's empty data directory with \
+                    --take-over, or name their file with --config";
+        return Ok(RestoredSettings::none(note.to_owned()));
+    };
+
+    let (carried, mut restored) = match carried {
+        Some(Ok(carried)) => (carried, RestoredSettings { are_complete: true, notes: Vec::new() }),
+        Some(Err(error)) => (
+            ServerSettings::default(),
+            RestoredSettings::none(format!("cannot use the snapshot's settings: {error:#}")),
+        ),
+        // The volumes still need the node's name and the repository.
+        None if destination.given.contains_key("volume-backup-repository") => Default::default(),
+        None => return Ok(RestoredSettings::default()),
+    };
+
+    match destination.install(&Recovery { carried: &carried, ..recovery }) {
+        Ok(Some(notes)) => restored.notes.extend(notes),
+        Ok(None) => return Ok(RestoredSettings::default()),
+        // As on NixOS, whose settings come from elsewhere.
+        Err(error) if is_unwritable(&error) => {
+            return Ok(RestoredSettings::none(format!(
+                "the snapshot's settings were not restored: {error:#}"
+            )));
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(restored)
+}
+
+fn is_unwritable(error: &anyhow::Error) -> bool {
+    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    matches!(kind, Some(ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied))
 }
 
 /// A cluster whose only server is restored has ended. One with further servers may be running on those.
@@ -139,9 +220,15 @@ fn role_without_consent(data_dir: &Path) -> Role {
     }
 }
 
-fn print_next_steps(needs_new_etcd: bool, suspends_users: bool) {
-    print_line("start the server with the flags that it had, at the address that its nodes use");
-    if needs_new_etcd {
+fn print_next_steps(has_settings: bool, needs_new_etcd: bool, suspends_users: bool, role: &Role) {
+    if has_settings {
+        print_line(
+            "run `skiff install server`, and then `skiff volume restore --all` if the volumes have backups",
+        );
+    } else {
+        print_line("start the server with the flags that it had, at the address that its nodes use");
+    }
+    if needs_new_etcd && !has_settings {
         print_line(
             "for managed etcd, start it with --cluster-init and without --server, then join the other servers anew",
         );
@@ -152,12 +239,18 @@ fn print_next_steps(needs_new_etcd: bool, suspends_users: bool) {
              `skiff user list`, and `skiff user resume` those who still belong. Delete the Nodes again that were deleted since",
         );
     }
+    if *role == Role::Copy {
+        print_line(
+            "this cluster only reads a volume repository, so a rehearsal is safe; if it replaces the original, run `skiff volume \
+             take-over` once it has started",
+        );
+    }
 }
 
 /// The files that a restore replaces, and the names of those that cannot be read.
 fn collect_existing(server_dir: &Path) -> Result<(KeyFiles, Vec<String>)> {
     let mut unreadable = Vec::new();
-    let existing = key_files::collect(server_dir, &mut |name, error| {
+    let existing = key_files::collect(server_dir, KeyFiles::new(), &mut |name, error| {
         tracing::warn!("{error:#}");
         unreadable.push(name.to_owned());
         Ok(())

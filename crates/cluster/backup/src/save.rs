@@ -14,9 +14,10 @@ use settings::recorded::Recorded;
 use crate::archive::{Contents, Header, Writer};
 use crate::directory::{self, Series};
 use crate::flags::{ScheduleFlags, StorageFlags};
-use crate::key_files;
+use crate::key_files::{self, KeyFiles};
 use crate::record::ServerRecord;
 use crate::s3::Bucket;
+use crate::server_settings::{self, RunningSettings};
 use crate::source::{OpenStore, Source};
 use crate::space::lacks_space;
 use crate::support::{print_line, run_on_blocking_thread};
@@ -34,6 +35,8 @@ pub struct Installation {
     pub(crate) node: String,
     pub(crate) datastore: DatastoreFlags,
     pub(crate) storage: Recorded<StorageFlags>,
+    /// `None` outside the server's process.
+    pub(crate) settings: Option<RunningSettings>,
 }
 
 /// A snapshot that was written.
@@ -70,7 +73,16 @@ impl Installation {
             node,
             datastore: datastore.clone(),
             storage: flags.storage.clone(),
+            settings: None,
         }
+    }
+
+    /// Adds all settings of the server that this process is.
+    #[must_use]
+    pub fn with_settings(mut self, settings: RunningSettings) -> Installation {
+        // Credentials that are meant for a cloud provider are not written down.
+        self.settings = Some(if self.storage.uses_s3() { settings } else { settings.without_credentials() });
+        self
     }
 
     /// Whether snapshots go to S3.
@@ -187,7 +199,8 @@ impl Installation {
     pub(crate) fn save(&self, path: &Path, sources: &[SourceOpener<'_>]) -> Result<SavedSnapshot> {
         checks::refuse_interrupted_restore(&self.data_dir)?;
         directory::ensure_unused(path)?;
-        let files = key_files::collect(&self.data_dir.join("server"), &mut skip_if_rebuilt)?;
+        let settings = self.capture_settings();
+        let files = key_files::collect(&self.data_dir.join("server"), settings, &mut skip_if_rebuilt)?;
         key_files::require_complete(&files).with_context(|| {
             format!("{} is not the data directory of a server, or has lost a key", self.data_dir.display())
         })?;
@@ -237,6 +250,21 @@ impl Installation {
             return Ok(SavedSnapshot { path: path.to_owned(), name, size, contents, summary });
         }
         bail!("cannot take a snapshot {}", failures.join("; nor "))
+    }
+
+    /// The file with the settings of the server's last start, if that has recorded them.
+    fn capture_settings(&self) -> KeyFiles {
+        let settings = self.settings.clone().or_else(|| ServerRecord::read(&self.data_dir)?.settings);
+        let captured =
+            settings.map(|settings| settings.capture(&self.data_dir, self.storage.has_passphrase()));
+
+        let mut files = KeyFiles::new();
+        match captured {
+            Some(Ok(bytes)) => files.extend([(server_settings::FILE.to_owned(), bytes)]),
+            Some(Err(error)) => tracing::warn!("leaving out the server's settings: {error:#}"),
+            None => {}
+        }
+        files
     }
 
     /// Refuses a snapshot directory whose disk is not mounted. A snapshot would land on the disk that it is meant to outlive.

@@ -120,6 +120,7 @@ mod tests {
             node: "n".to_owned(),
             datastore: Default::default(),
             storage: Recorded::parse(flags.split_whitespace().map(Into::into)).expect("valid flags"),
+            settings: None,
         }
     }
 

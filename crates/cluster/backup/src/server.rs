@@ -139,6 +139,7 @@ impl Installation {
             unsealed: self.unsealed_destinations()?,
             is_upgraded_without_passphrase: !self.may_leave_machine()
                 && record::is_upgraded_without_passphrase(&self.data_dir),
+            settings: self.settings.clone(),
         };
         record.write(&self.data_dir)
     }

@@ -77,7 +77,8 @@ impl EnvironmentFile {
         }
 
         let text: String = self.lines.iter().map(|line| format!("{line}\n")).collect();
-        host::files::write_atomic(&self.path, text.as_bytes(), 0o600)
+        offload::fs::create_dir_all(self.path.parent().unwrap_or(&self.path))
+            .and_then(|()| host::files::write_atomic(&self.path, text.as_bytes(), 0o600))
             .with_context(|| format!("cannot write {}", self.path.display()))?;
 
         let names = Vec::from_iter(self.variables().map(|(name, _)| name.escape_debug().to_string()));

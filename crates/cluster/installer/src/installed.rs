@@ -1,5 +1,6 @@
 //! The flags and variables with which a service is installed, whether or not it runs.
 
+use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -87,6 +88,17 @@ impl Installed {
 /// The data directory of the installed service, unless that is the default or is set in config.yaml.
 pub fn installed_data_dir() -> Result<Option<PathBuf>> {
     Ok(data_dir_of(&installed_arguments(false)?.unwrap_or_default()))
+}
+
+/// Gives the server's service the variables that it lacks. `skiff install` keeps them.
+pub fn add_server_variables(variables: &BTreeMap<String, String>) -> Result<()> {
+    let mut environment = Installed::read(Path::new("/"), "server")?.environment;
+    for (name, value) in variables {
+        if !environment.variables().any(|(other, _)| other == name) {
+            environment.set(name, value);
+        }
+    }
+    environment.write()
 }
 
 /// The arguments of the one installed service. `None` if there is none, or one of each role.

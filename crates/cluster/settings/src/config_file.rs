@@ -117,8 +117,19 @@ pub enum Dialect {
 
 /// The values of all keys in a file and its drop-ins, which may be missing. k3s's files have the same form.
 pub fn values(file: &Path, dialect: Dialect) -> Result<BTreeMap<String, Vec<String>>> {
+    Ok(merge(read_all(file, true)?, dialect))
+}
+
+/// Like [`values`] for Skiff's files, without one of them.
+pub fn values_except(file: &Path, skipped: Option<&Path>) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut files = read_all(file, true)?;
+    files.retain(|file| Some(file.path.as_path()) != skipped);
+    Ok(merge(files, Dialect::Skiff))
+}
+
+fn merge(files: Vec<ConfigFile>, dialect: Dialect) -> BTreeMap<String, Vec<String>> {
     let mut merged = BTreeMap::<String, Vec<String>>::new();
-    for file in read_all(file, true)? {
+    for file in files {
         for setting in file.settings {
             let values = merged.entry(setting.key.trim_end_matches('+').to_owned()).or_default();
             let adds_entries =
@@ -130,7 +141,7 @@ pub fn values(file: &Path, dialect: Dialect) -> Result<BTreeMap<String, Vec<Stri
             values.extend(setting.values.into_iter().map(|value| value.text));
         }
     }
-    Ok(merged)
+    merged
 }
 
 /// The data directory for commands that run beside a server or agent: from `SKIFF_DATA_DIR`, `config.yaml` or the default.

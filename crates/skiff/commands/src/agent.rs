@@ -139,8 +139,10 @@ async fn start_components(
     };
     base.tasks.spawn_boxed(self_test::run(tested));
 
-    let link = network.link.clone();
-    components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
+    if !flags.node.disable_announcer {
+        let link = network.link.clone();
+        components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
+    }
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let kubelet_client = kubelet_context.client.clone();
     components.spawn_boxed(keep_running(

@@ -53,7 +53,13 @@ pub struct ServerFlags {
     #[arg(long)]
     pub disable_agent: bool,
     /// Addresses for LoadBalancer Services, announced by ARP: FIRST-LAST, CIDR or ADDRESS, separated by commas
-    #[arg(long, env = "SKIFF_LOAD_BALANCER_POOL", value_delimiter = ',', value_name = "POOLS")]
+    #[arg(
+        long,
+        env = "SKIFF_LOAD_BALANCER_POOL",
+        value_delimiter = ',',
+        value_name = "POOLS",
+        conflicts_with = "disable_announcer"
+    )]
     pub load_balancer_pool: Vec<String>,
     #[command(flatten)]
     pub datastore: DatastoreFlags,
@@ -70,6 +76,9 @@ pub struct ServerFlags {
     pub ha: managed_etcd::HaFlags,
     #[command(flatten)]
     pub node: Recorded<NodeFlags>,
+    /// All flags that were set, if this process is the server.
+    #[arg(skip)]
+    pub given: backup::FlagValues,
 }
 
 impl ServerFlags {
@@ -81,6 +90,11 @@ impl ServerFlags {
             &self.datastore,
             &self.snapshots,
         ))
+    }
+
+    /// The same in the server's own process, whose snapshots carry its settings.
+    pub fn running_installation(&self) -> Result<backup::Installation> {
+        Ok(self.installation()?.with_settings(crate::server_settings::running(self)))
     }
 }
 
@@ -154,6 +168,9 @@ pub struct NodeFlags {
     /// Do not run kube-proxy, so that another implementation can handle Services
     #[arg(long)]
     pub disable_kube_proxy: bool,
+    /// Do not announce the addresses of LoadBalancer Services by ARP, as a rehearsal beside the original cluster must not
+    #[arg(long, conflicts_with = "cloud_provider")]
+    pub disable_announcer: bool,
     /// Port of 127.0.0.1 on which the node relays to a working API server, for a CNI plugin that replaces kube-proxy; 0 turns
     /// that off
     #[arg(long, default_value_t = 6444, value_name = "PORT")]

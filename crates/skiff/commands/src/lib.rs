@@ -40,6 +40,7 @@ mod runtime_classes;
 mod secret_arguments;
 mod server;
 mod server_condition;
+mod server_settings;
 mod service;
 #[cfg(test)]
 mod start_tests;
@@ -93,6 +94,9 @@ pub fn main() -> ExitCode {
     let mut flags = cli::parse(&line.words).unwrap_or_else(|error| error.exit());
     if let Command::Snapshot(snapshot) = &mut flags.command {
         snapshot.note_sources(&sources);
+    }
+    if let Command::Server(server) = &mut flags.command {
+        server.given = server_settings::given_flags(&line.words).unwrap_or_else(|error| error.exit());
     }
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
@@ -250,9 +254,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Etcd(flags) => managed_etcd::command::run(flags).await,
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
-        Command::Snapshot(flags) => {
-            backup::command::run(*flags, installer::installed::installed_data_dir, shutdown).await
-        }
+        Command::Snapshot(flags) => backup::command::run(*flags, server_settings::SERVICE, shutdown).await,
         Command::Volume(flags) => volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
             .run_until_cancelled(import::run(flags))

@@ -92,8 +92,8 @@ impl Contents {
     pub(crate) fn warn(self) {
         if self.provider_encrypted > 0 {
             tracing::warn!(
-                "{} objects stay encrypted by --encryption-provider-config; that file and its KMS are not in the \
-                 snapshot, and a restored server needs them",
+                "{} objects stay encrypted by --encryption-provider-config; a restored server needs that file, which only a \
+                 sealed snapshot has, and its KMS",
                 self.provider_encrypted
             );
         }

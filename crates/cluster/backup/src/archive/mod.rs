@@ -17,6 +17,6 @@ mod writer;
 
 pub use format::Header;
 pub(crate) use format::{Contents, FORMAT, START_BYTES, fingerprint};
-pub(crate) use reader::{Damaged, WrongPassphrase, read_header};
+pub(crate) use reader::{Damaged, Verified, WrongPassphrase, inspect, read_header};
 pub use reader::{Reader, verify};
 pub(crate) use writer::Writer;

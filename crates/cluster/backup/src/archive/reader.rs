@@ -1,5 +1,6 @@
 //! Reads a snapshot file, holding its key files and one chunk in memory. The file is not trusted.
 
+use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
 
@@ -9,11 +10,13 @@ use ring::digest;
 
 use super::format::{self, Cipher, Contents, Header};
 use crate::key_files::{self, KeyFiles};
+use crate::server_settings::{self, ServerSettings};
 
 /// LZ4 cannot compress more than this.
 const MAX_RATIO: usize = 256;
 /// Far above any real revision, and far enough below `i64::MAX` to add to it.
 const MAX_REVISION: u64 = 1 << 60;
+const NODES: &str = "/registry/minions/";
 
 /// The file has its checksum, but does not decrypt.
 #[derive(Debug, thiserror::Error)]
@@ -126,16 +129,36 @@ pub(crate) fn read_header(source: impl Read) -> Result<Header> {
 /// Reads a whole snapshot. Without its passphrase only the checksum of an encrypted one is checked, and there are no
 /// contents.
 pub fn verify(source: &mut dyn Read, passphrase: Option<&[u8]>) -> Result<(Header, Option<Contents>)> {
+    inspect(source, passphrase).map(|verified| (verified.header, verified.contents))
+}
+
+/// What a whole snapshot has.
+pub(crate) struct Verified {
+    pub(crate) header: Header,
+    pub(crate) contents: Option<Contents>,
+    /// The names of its Nodes.
+    pub(crate) nodes: BTreeSet<String>,
+    /// Stored data: a snapshot from 0.5 or earlier has none. Invalid ones must not keep its objects from being restored.
+    pub(crate) settings: Option<Result<ServerSettings>>,
+}
+
+/// Like [`verify`], and tells more.
+pub(crate) fn inspect(source: &mut dyn Read, passphrase: Option<&[u8]>) -> Result<Verified> {
     let AfterHeader { mut input, header, json } = Input::open(Box::new(source))?;
+    let mut nodes = BTreeSet::new();
     if header.is_encrypted() && passphrase.is_none() {
         input.finish()?;
-        return Ok((header, None));
+        return Ok(Verified { header, contents: None, nodes, settings: None });
     }
 
     let mut reader = Reader::after_header(input, header, &json, passphrase)?;
-    while reader.next_entry()?.is_some() {}
+    while let Some((key, _)) = reader.next_entry()? {
+        nodes.extend(key.strip_prefix(NODES).map(str::to_owned));
+    }
     key_files::require_complete(&reader.files)?;
-    Ok((reader.header, Some(reader.contents)))
+
+    let settings = reader.settings.as_deref().map(ServerSettings::decode);
+    Ok(Verified { header: reader.header, contents: Some(reader.contents), nodes, settings })
 }
 
 /// The records of the chunks.
@@ -203,6 +226,8 @@ pub struct Reader<'a> {
     pub header: Header,
     /// Their names are safe to write below `DATA_DIR/server`.
     pub(crate) files: KeyFiles,
+    /// The file with its server's settings, which is not among those.
+    settings: Option<Vec<u8>>,
     contents: Contents,
     records: Records<'a>,
     value_cipher: Cipher,
@@ -241,7 +266,16 @@ impl<'a> Reader<'a> {
         }
 
         let value_cipher = Cipher::for_values(json, &files)?;
-        Ok(Reader { header, files, contents: Contents::default(), records, value_cipher, has_ended: false })
+        let settings = files.remove(server_settings::FILE);
+        Ok(Reader {
+            header,
+            files,
+            settings,
+            contents: Contents::default(),
+            records,
+            value_cipher,
+            has_ended: false,
+        })
     }
 
     /// The next key of the store with its value. `None` once the whole snapshot has been verified.

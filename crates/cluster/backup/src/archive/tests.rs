@@ -59,6 +59,19 @@ fn format_1_is_read() {
 }
 
 #[test]
+fn the_settings_are_no_key_file_and_invalid_ones_do_not_cost_the_objects() {
+    let mut with_settings = files();
+    with_settings.insert("cred/.server-settings.json".to_owned(), br#"{"format": 2}"#.to_vec());
+    let entries = [("/registry/minions/a".to_owned(), Vec::new())];
+    let bytes = write(&with_settings, &entries, None);
+
+    assert_eq!(read(&bytes, None), (files(), entries.to_vec()));
+    let verified = inspect(&mut &bytes[..], None).expect("intact");
+    assert_eq!(Vec::from_iter(verified.nodes), ["a"]);
+    assert!(verified.settings.expect("it has some").is_err());
+}
+
+#[test]
 fn a_header_of_format_1_may_name_its_cluster() {
     let earlier = include_bytes!("../../tests/fixtures/snapshot-1");
     assert_eq!(read_header(&earlier[..]).expect("a header").cluster, None);

@@ -63,6 +63,8 @@ pub struct Order {
 pub enum Step {
     /// Back the volume up. The snapshot that restic saves last is of one instant.
     Backup(BackupOrder),
+    /// Report whether the volume's data is missing. It needs no operation.
+    Inspect,
     /// Report what the volume holds.
     Measure,
     /// Report the size of the largest copy for which [`Step::Prepare`] would find space at this path. Nothing is opened there.
@@ -150,6 +152,10 @@ pub struct Reply {
     /// Whether a directory was set aside.
     pub has_kept: bool,
     pub found: Option<Found>,
+    /// Whether the volume's directory is gone, or lacks its files.
+    pub is_missing: bool,
+    /// The `resourceVersion` of the PV that was inspected.
+    pub revision: Option<String>,
     /// The birth time of the directory that has become the volume.
     pub born: Option<Timestamp>,
 }

@@ -2,8 +2,10 @@
 
 mod deleted;
 mod list;
+mod lost_nodes;
 mod moving;
 mod request;
+mod restore_all;
 mod restoring;
 mod take_over;
 
@@ -33,7 +35,8 @@ pub enum VolumeCommand {
     },
     /// Back up a volume now
     Backup(Claim),
-    /// Bring back a backup; the volume's pods are restarted, and its files are kept beside it
+    /// Bring back a backup, or with --all every volume whose data is missing; a volume's pods are restarted, and its files are
+    /// kept beside it
     Restore(RestoreFlags),
     /// Move a volume, or all of a node, to another node; its pods are stopped only for the last changes
     Move(MoveFlags),
@@ -138,7 +141,7 @@ pub async fn run(
             moving::run(&context, namespace, is_namespace_given, flags, request(Action::Move)).await
         }
         VolumeCommand::Restore(flags) => {
-            restoring::run(&context, namespace, flags, request(Action::Restore)).await
+            restoring::run(&context, namespace, is_namespace_given, flags, request(Action::Restore)).await
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Writes a request on a PVC, and follows it to its outcome.
 
+use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -9,7 +10,7 @@ use api_machinery::terminal::escape;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{DeleteParams, PostParams, Preconditions};
-use pod_rules::volume_status::{self, Outcome, REQUEST, Request, Status, restored_volume_name};
+use pod_rules::volume_status::{self, Action, Outcome, REQUEST, Request, Status, restored_volume_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
 use tokio::time::Instant;
@@ -32,10 +33,21 @@ pub struct Requester<'a> {
     context: &'a Context,
     namespace: &'a str,
     claims: Api<PersistentVolumeClaim>,
+    /// Whether the command follows other requests at the same time.
+    is_among_others: bool,
 }
 
 fn pending_request(claim: &PersistentVolumeClaim) -> Option<Request> {
     Request::decode(annotation(&claim.metadata, REQUEST)?).ok()
+}
+
+/// The ID and the action of the request that is running or waiting.
+fn request_in_progress(claim: &PersistentVolumeClaim) -> Option<(String, Action)> {
+    let running = volume_status::status(claim).and_then(|status| status.activity);
+    let running = running
+        .filter(|activity| !activity.request.is_empty())
+        .map(|activity| (activity.request, activity.action));
+    running.or(pending_request(claim).map(|request| (request.id, request.action)))
 }
 
 pub fn conclude(outcome: Outcome) -> Result<()> {
@@ -46,7 +58,17 @@ pub fn conclude(outcome: Outcome) -> Result<()> {
 
 impl<'a> Requester<'a> {
     pub fn new(context: &'a Context, namespace: &'a str) -> Self {
-        Self { context, namespace, claims: Api::namespaced(context.client.clone(), namespace) }
+        Self {
+            context,
+            namespace,
+            claims: Api::namespaced(context.client.clone(), namespace),
+            is_among_others: false,
+        }
+    }
+
+    /// Names the PVC with each step, and shows steps only on a terminal.
+    pub fn among_others(self) -> Self {
+        Self { is_among_others: true, ..self }
     }
 
     pub async fn read(&self, name: &str) -> Result<PersistentVolumeClaim> {
@@ -55,20 +77,33 @@ impl<'a> Requester<'a> {
     }
 
     pub async fn submit(&self, name: &str, request: Request) -> Result<()> {
-        self.write(name, Some(&request), &|claim| {
-            let running = volume_status::status(claim).and_then(|status| status.activity);
-            let running =
-                running.filter(|activity| !activity.request.is_empty()).map(|activity| activity.action);
-            match running.or(pending_request(claim).map(|request| request.action)) {
-                Some(action) => bail!(
-                    "PVC {name} has a {} in progress; wait for it, or run `skiff volume cancel`",
-                    action.name()
-                ),
-                None => Ok(()),
-            }
-        })
-        .await?;
+        self.write_if_idle(name, &request).await?;
         conclude(self.follow(name, &request).await?)
+    }
+
+    /// Waits for the request in progress, which an interrupted command or a snapshot may have left, and then submits one.
+    pub async fn submit_in_turn(&self, name: &str, request: &dyn Fn() -> Request) -> Result<Outcome> {
+        // One may be running, and another waiting.
+        for _ in 0..2 {
+            if let Some((id, action)) = request_in_progress(&self.read(name).await?) {
+                self.poll(name, &Request::new(id, action, self.context.clock.now())).await?;
+            }
+        }
+
+        let request = request();
+        self.write_if_idle(name, &request).await?;
+        self.poll(name, &request).await
+    }
+
+    async fn write_if_idle(&self, name: &str, request: &Request) -> Result<()> {
+        self.write(name, Some(request), &|claim| match request_in_progress(claim) {
+            Some((_, action)) => bail!(
+                "PVC {name} has a {} in progress; wait for it, or run `skiff volume cancel`",
+                action.name()
+            ),
+            None => Ok(()),
+        })
+        .await
     }
 
     pub async fn cancel(&self, name: &str, request: Request) -> Result<()> {
@@ -264,7 +299,11 @@ impl<'a> Requester<'a> {
 
             last_active = Instant::now();
             if step != shown {
-                eprintln!("{}", escape(&step));
+                if !self.is_among_others {
+                    eprintln!("{}", escape(&step));
+                } else if std::io::stderr().is_terminal() {
+                    eprintln!("  {}/{name}: {}", self.namespace, escape(&step));
+                }
                 shown = step;
             }
         }

@@ -20,6 +20,7 @@ use pod_rules::volume_data::reported_loss;
 use pod_rules::volumes::{self, annotation, pvcs_of};
 
 use super::environment::Environment;
+use super::missing::waits_for_data;
 use super::plan::is_claim_of;
 use super::successors::{Change, Kind, Successor, Tenants, Workload, copy_of, name};
 
@@ -140,9 +141,12 @@ impl Forecast {
         let mut stopped = self.tenants.pods_on(from, claims);
 
         // A pod that waits for the volume's missing data gets it without being replaced, if that comes to its node.
-        let lacks_data = self.tenants.claim(&claims[0]).and_then(reported_loss).is_some();
+        let claim = self.tenants.claim(&claims[0]);
+        let lacks_data = claim.and_then(reported_loss).is_some();
         if (lacks_data || !change.is_serving) && !change.leaves_node {
-            stopped.retain(|pod| phase(*pod) != "Pending");
+            stopped.retain(|pod| {
+                phase(*pod) != "Pending" && !claim.is_some_and(|claim| waits_for_data(pod, claim))
+            });
         }
 
         self.successors = self.tenants.successors(&stopped, claims);

@@ -130,6 +130,9 @@ impl Job {
             "the request is from before the server started; repeat it if it is still wanted"
         );
         let message = match request.action {
+            Action::Restore if request.if_missing => {
+                return self.restore_if_missing(objects, request).boxed().await;
+            }
             Action::Restore | Action::Move => self.relocate(objects, request).boxed().await,
             Action::Undelete => self.undelete(objects, request).boxed().await,
             Action::Discard => self.discard(&request.id).boxed().await,

@@ -13,6 +13,7 @@ mod job;
 mod leftovers;
 mod maintenance;
 mod metrics;
+mod missing;
 mod placement;
 mod plan;
 mod pods;

@@ -132,6 +132,7 @@ impl Session {
                 let path = self.source(&volume, &operation, born).await?;
                 self.back_up(&volume, path, order).await
             }
+            Step::Inspect => self.inspect(volume, born).await,
             Step::Measure => {
                 let path = self.source(&volume, &operation, born).await?;
                 let survey = self.blocking(move || Ok(file_tree::survey(&path)?)).await?;
@@ -192,6 +193,20 @@ impl Session {
         ensure!(!self.volumes.lacks_files(Path::new(&place.path), born)?, FILES_MISSING);
         offload::fs::canonicalize(&place.path)
             .with_context(|| format!("cannot read the volume's directory {}", place.path))
+    }
+
+    /// A disk that hangs or is not mounted is an error, and no loss.
+    async fn inspect(&self, volume: Volume, born: Option<Timestamp>) -> Result<Reply> {
+        let place = place_of(&volume.object)?;
+        ensure!(place.node == self.volumes.node_name, "the volume is on node {}", place.node);
+
+        let path = Path::new(&place.path);
+        self.volumes.check_disk(path).await?;
+        let exists = offload::fs::exists(path).with_context(|| format!("cannot read {}", place.path))?;
+        self.volumes.check_directory(&volume.object, path)?;
+
+        let is_missing = !exists || self.volumes.lacks_files(path, born)?;
+        Ok(Reply { is_missing, revision: volume.object.metadata.resource_version, ..Reply::default() })
     }
 
     /// Where the volume will be, if that is on this node.

@@ -58,6 +58,8 @@ declare -A tests_of_part=(
     operations::servers::three_servers_are_one
     operations::snapshots::a_snapshot_moves_through_s3
     operations::volumes::imported::
+    operations::volumes::recovery::a_site_
+    operations::volumes::recovery::three_lost_servers
     operations::volumes::repositories::
     setup::cluster_upgrade::every_failure
     setup::cluster_upgrade::self_test::

@@ -92,9 +92,10 @@ fn an_empty_machine_gets_the_cluster_and_the_rows_of_a_lost_one() {
     );
 
     server.machine.switch_off();
-    server.boot_with_empty_disk();
+    let hosts = [Host::start(&network, "new-1", "172.30.0.15")];
+    let [server] = &hosts;
     server.equip(&["applications/patroni"]);
-    follow(&hosts, "docs/operations/recovery.md", "After losing the machine");
+    follow(&hosts, "docs/operations/recovery.md", "One server");
 
     server.wait_for_consistent_databases();
     assert_eq!(server.exec_in_database("psql -Atc 'table later'"), "42");

@@ -15,14 +15,16 @@ use settings::recorded::Recorded;
 use tokio_util::sync::CancellationToken;
 
 use crate::archive::{self, Damaged, FORMAT, Header, Reader, Verified, WrongPassphrase};
-use crate::flags::{BUCKET_FLAGS, CONNECTION_FLAGS, StorageFlags, check_s3_is_complete, parse_name};
+use crate::flags::{
+    BUCKET_FLAGS, CONNECTION_FLAGS, CREDENTIALS, StorageFlags, check_s3_is_complete, parse_name,
+};
 use crate::in_repository::{self, LATEST};
-use crate::record::{CREDENTIALS, GivenFlags, ServerRecord};
+use crate::record::{GivenFlags, ServerRecord};
 use crate::repository::{Location, Store};
 use crate::retention::Pruned;
 use crate::s3::Bucket;
 use crate::save::Installation;
-use crate::server_settings::{Destination, FlagValues};
+use crate::server_settings::{Destination, FlagValues, ServerService};
 use crate::space::lacks_space;
 use crate::support::{format_unix_time, print_line, run_interruptibly};
 use crate::{directory, listing, restore, unsealed};
@@ -141,17 +143,6 @@ enum SnapshotCommand {
         #[arg(long, default_value = "on-demand", value_parser = parse_name)]
         name: String,
     },
-}
-
-/// This machine's service of `skiff server`. The binary provides this, since it knows the installer and all flags.
-#[derive(Clone, Copy)]
-pub struct ServerService {
-    /// Finds its `--data-dir`.
-    pub data_dir: fn() -> Result<Option<PathBuf>>,
-    /// Gives it those of these variables that it lacks, even before it is installed.
-    pub add_variables: fn(&BTreeMap<String, String>) -> Result<()>,
-    /// The long names of all flags that it could have.
-    pub flag_names: fn() -> Vec<String>,
 }
 
 /// Runs the subcommand.

@@ -15,6 +15,9 @@ use crate::support::read_limited;
 
 const DEFAULT_DIRECTORY: &str = "server/snapshots";
 const MAX_PASSPHRASE_BYTES: u64 = 4 << 10;
+/// The flags that are of use only together, and so come from one source.
+pub(crate) const CREDENTIALS: [&str; 4] =
+    ["etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "etcd-s3-credentials-file"];
 /// The flags that concern only the bucket of snapshots.
 pub(crate) const BUCKET_FLAGS: [&str; 3] = ["etcd-s3-bucket", "etcd-s3-folder", "etcd-s3-retention"];
 /// The flags that a volume repository in S3 uses too. The keys are not among them: their variables may be meant for a cloud provider.

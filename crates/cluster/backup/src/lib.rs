@@ -42,6 +42,6 @@ pub use in_repository::{RepositorySnapshot, RepositorySnapshots};
 pub use removals::RemovalsFile;
 pub use save::Installation;
 pub use server::{Scheduler, StoreDump};
-pub use server_settings::{FlagValues, RunningSettings};
+pub use server_settings::{FlagValues, RunningSettings, ServerService};
 pub use support::{create_directory, revision_after_recovery, sync_directory};
 pub use writer::{ReadOnly, RepositoryWriter};

@@ -14,13 +14,10 @@ use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use settings::recorded::Recorded;
 
-use crate::flags::StorageFlags;
+use crate::flags::{CREDENTIALS, StorageFlags};
 use crate::server_settings::RunningSettings;
 
 const FORMAT: u32 = 1;
-/// The flags that are of use only together, and so come from one source.
-pub(crate) const CREDENTIALS: [&str; 4] =
-    ["etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "etcd-s3-credentials-file"];
 
 /// The record of the server that last started on a data directory. It is private, and only its `settings` are in snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

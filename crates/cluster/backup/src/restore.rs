@@ -90,15 +90,7 @@ pub(crate) fn restore(
     }
     Inspection::of_server(data_dir).before_rescue();
 
-    let store_dir = data_dir.join(EMBEDDED_STORE);
-    let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
-    // `skiff kube-apiserver` holds only this lock.
-    let _store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
-        Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
-        Err(LockError::Io(error)) => return Err(error).context("cannot lock the store"),
-        Ok(lock) => lock,
-    };
-    let highest_old_revision = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
+    let (_store_lock, highest_old_revision) = lock_old_store(data_dir)?;
     let revision = revision_after_recovery(header.revision.max(highest_old_revision.unwrap_or(0)), &clock);
 
     let role = if take_over { Role::Replacement } else { role_without_consent(data_dir) };
@@ -133,6 +125,27 @@ pub(crate) fn restore(
     fs::remove_file(data_dir.join(RESTORE_MARKER)).context("cannot remove the restore's marker")?;
     sync_directory(&server_dir)?;
 
+    print_result(contents, &header, revision, &replaced_dir);
+    settings.notes.iter().for_each(|note| print_line(note));
+    print_next_steps(settings.are_complete, had_member && is_embedded, suspends_users, &role);
+    Ok(())
+}
+
+/// Returns the lock of the embedded store and its highest revision, if there is one.
+fn lock_old_store(data_dir: &Path) -> Result<(impl Sized + use<>, Option<Revision>)> {
+    let store_dir = data_dir.join(EMBEDDED_STORE);
+    let old_store = if store_dir.is_directory() { Some(FileDisk::new(store_dir)?) } else { None };
+    // `skiff kube-apiserver` holds only this lock.
+    let store_lock = match old_store.as_ref().map(FileDisk::lock).transpose() {
+        Err(LockError::Held(holder)) => bail!("stop the server{holder} first"),
+        Err(LockError::Io(error)) => return Err(error).context("cannot lock the store"),
+        Ok(lock) => lock,
+    };
+    let highest_old_revision = old_store.map(|disk| store::files::highest_revision(&disk)).transpose()?;
+    Ok((store_lock, highest_old_revision))
+}
+
+fn print_result(contents: Contents, header: &Header, revision: Revision, replaced_dir: &Path) {
     contents.warn();
     print_line(&format!(
         "restored {} keys of revision {} as revision {revision}",
@@ -141,9 +154,6 @@ pub(crate) fn restore(
     if replaced_dir.is_present() {
         print_line(&format!("the previous files are in {}", replaced_dir.display()));
     }
-    settings.notes.iter().for_each(|note| print_line(note));
-    print_next_steps(settings.are_complete, had_member && is_embedded, suspends_users, &role);
-    Ok(())
 }
 
 /// Whether the data directory has belonged to the snapshot's cluster. Any one key may have been rotated or lost.

@@ -25,9 +25,9 @@ use tokio::sync::{Semaphore, mpsc};
 
 use crate::archive::{Header, Writer};
 use crate::directory::{self, Series};
-use crate::flags::ScheduleFlags;
+use crate::flags::{CREDENTIALS, ScheduleFlags};
 use crate::key_files::KeyFiles;
-use crate::record::{self, CREDENTIALS, ServerRecord};
+use crate::record::{self, ServerRecord};
 use crate::save::{Installation, SavedSnapshot};
 use crate::source::{OpenStore, Source};
 use crate::support::{block_on, run_on_blocking_thread};

@@ -35,9 +35,10 @@ use supervisor::Reports;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::deleted_node;
 use crate::flags::{AgentFlags, NodeFlags};
+use crate::load_balancers::announce;
 use crate::tasks::supervise;
-use crate::{deleted_node, load_balancers};
 
 const KUBELET_PORT: u16 = 10250;
 
@@ -140,8 +141,7 @@ async fn start_components(
     base.tasks.spawn_boxed(self_test::run(tested));
 
     if !flags.node.disable_announcer {
-        let link = network.link.clone();
-        components.spawn_boxed(load_balancers::announce(proxy_context.clone(), flags.node.name()?, link));
+        components.spawn_boxed(announce(proxy_context.clone(), flags.node.name()?, network.link.clone()));
     }
     // kube-proxy's user reads all Nodes; the kubelet's annotates this one.
     let kubelet_client = kubelet_context.client.clone();

@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
+use backup::RunningSettings;
 use clap::Args;
 use datastore::DatastoreFlags;
 use join::agent::{EgressSelectorMode, JoinFlags};
 use kubelet::options::{CloudNodeFlags, CredentialFlags};
 use settings::addressing::AddressingFlags;
+use settings::cluster::ClusterSettings;
 use settings::packaged::PackagedFlags;
 use settings::recorded::Recorded;
 
@@ -93,9 +95,25 @@ impl ServerFlags {
     }
 
     /// The same in the server's own process, whose snapshots carry its settings.
-    pub fn running_installation(&self) -> Result<backup::Installation> {
-        Ok(self.installation()?.with_settings(crate::server_settings::running(self)))
+    pub fn own_installation(&self) -> Result<backup::Installation> {
+        Ok(self.installation()?.with_settings(running_settings(self)))
     }
+}
+
+/// The flags that were set, and what the server has instead of flags that only its first start needed.
+fn running_settings(flags: &ServerFlags) -> RunningSettings {
+    let mut values = flags.given.clone();
+    if flags.datastore.origin == datastore::Origin::Managed && !values.contains_key("server") {
+        values.insert("cluster-init".to_owned(), vec![true.to_string()]);
+    }
+
+    // A server that has joined has its cluster's CIDRs. The choice of WireGuard is among a snapshot's own files.
+    for (name, value) in ClusterSettings::of(&flags.node, &flags.node.addressing).all() {
+        if flags.node.is_given(&name) && value != "wireguard-native" {
+            values.entry(name).or_insert_with(|| vec![value]);
+        }
+    }
+    RunningSettings::of_this_process(values)
 }
 
 fn parse_reported_version(text: &str) -> Result<String> {

@@ -111,8 +111,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if let Some(mut config) = volumes {
         config.writer = Some(backup::RepositoryWriter::new(datastore.store(), config.server.clone()));
-        config.snapshots =
-            RepositorySnapshots::new(flags.running_installation()?, &flags.snapshots, &datastore);
+        config.snapshots = RepositorySnapshots::new(flags.own_installation()?, &flags.snapshots, &datastore);
         start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }
 
@@ -326,7 +325,7 @@ fn configure(flags: &mut ServerFlags) -> Result<Configuration> {
         problems.check(flags.datastore.set_prefix(plan.config.etcd_prefix.as_deref()));
     }
     let addons = problems.check(addons_config(flags));
-    let snapshots = problems.check(backup::Scheduler::new(flags.running_installation()?, &flags.snapshots));
+    let snapshots = problems.check(backup::Scheduler::new(flags.own_installation()?, &flags.snapshots));
     let volumes = problems.check(crate::volumes::controller_config(flags));
 
     match (plan, addons, snapshots, volumes) {
@@ -489,7 +488,7 @@ impl ServerConfig {
         stored_version::record(&*datastore.store()).await;
 
         // Before the kubeconfig, which without this record shows that an earlier release has run here.
-        flags.running_installation()?.record_start(&datastore).await?;
+        flags.own_installation()?.record_start(&datastore).await?;
         certificates.write_files()?;
         crate::host_changes::prepare_next_start(&flags.node, "server");
         Ok((server, datastore, certificates))

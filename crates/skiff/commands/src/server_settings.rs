@@ -2,14 +2,11 @@
 
 use std::ffi::OsString;
 
-use backup::command::ServerService;
-use backup::{FlagValues, RunningSettings};
+use backup::{FlagValues, ServerService};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, CommandFactory as _};
-use settings::cluster::ClusterSettings;
 
 use crate::cli::Flags;
-use crate::flags::ServerFlags;
 
 /// What `skiff snapshot` must know of the installer and of the server's flags.
 pub const SERVICE: ServerService = ServerService {
@@ -56,22 +53,6 @@ pub fn given_flags(words: &[OsString]) -> Result<FlagValues, clap::Error> {
         given.insert(name.to_owned(), values);
     }
     Ok(given)
-}
-
-/// Those flags, and what the server has instead of flags that only its first start needed.
-pub fn running(flags: &ServerFlags) -> RunningSettings {
-    let mut values = flags.given.clone();
-    if flags.datastore.origin == datastore::Origin::Managed && !values.contains_key("server") {
-        values.insert("cluster-init".to_owned(), vec![true.to_string()]);
-    }
-
-    // A server that has joined has its cluster's CIDRs. The choice of WireGuard is among a snapshot's own files.
-    for (name, value) in ClusterSettings::of(&flags.node, &flags.node.addressing).all() {
-        if flags.node.is_given(&name) && value != "wireguard-native" {
-            values.entry(name).or_insert_with(|| vec![value]);
-        }
-    }
-    RunningSettings::of_this_process(values)
 }
 
 #[cfg(test)]

@@ -56,6 +56,6 @@ pub fn handler(
         machine: LocalMachine::new("server", flags.node.allow_cluster_upgrade),
         data_dir: flags.node.data_dir.clone(),
         datastore: datastore.clone(),
-        installation: flags.running_installation()?,
+        installation: flags.own_installation()?,
     }))
 }

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use super::{ENDPOINT_CA, FlagValues, PASSPHRASE_FILE};
-use crate::record::CREDENTIALS;
+use crate::flags::CREDENTIALS;
 
 const REPOSITORY: &str = "volume-backup-repository";
 const POOL: &str = "load-balancer-pool";

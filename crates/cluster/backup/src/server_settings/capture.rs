@@ -13,7 +13,7 @@ use super::{
     PASSPHRASE_FILE, RunningSettings, ServerSettings, is_config_file, is_one_line, is_plain_path,
     is_proxy_variable, is_separator, path_in,
 };
-use crate::record::CREDENTIALS;
+use crate::flags::CREDENTIALS;
 use crate::support::{list_file_names, read_limited};
 
 /// The most paths that are looked at.

@@ -14,7 +14,6 @@ use super::{
     CONFIG_DIRECTORY, CREDENTIALS_FILE, ENDPOINT_CA, FlagValues, MAX_BYTES, MAX_FILE_BYTES, PASSPHRASE_FILE,
     ServerSettings,
 };
-use crate::command::ServerService;
 use crate::support::{block_on, read_limited};
 
 /// The first line of the file that a restore writes.
@@ -23,6 +22,17 @@ const REHEARSAL_HEADING: &str =
     "# Written by `skiff snapshot restore` without --take-over, which would replace this file.";
 /// Its name if the machine has a config.yaml. All other drop-ins take precedence.
 const DROP_IN: &str = "00-restored.yaml";
+
+/// This machine's service of `skiff server`. The binary provides this, since it knows the installer and all flags.
+#[derive(Clone, Copy)]
+pub struct ServerService {
+    /// Finds its `--data-dir`.
+    pub data_dir: fn() -> Result<Option<PathBuf>>,
+    /// Gives it those of these variables that it lacks, even before it is installed.
+    pub add_variables: fn(&BTreeMap<String, String>) -> Result<()>,
+    /// The long names of all flags that it could have.
+    pub flag_names: fn() -> Vec<String>,
+}
 
 /// Where a restore writes settings.
 pub(crate) struct Destination {

@@ -16,6 +16,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+pub use self::install::ServerService;
 pub(crate) use self::install::{Destination, Recovery};
 use crate::key_files::is_plain_component;
 

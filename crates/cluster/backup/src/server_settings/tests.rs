@@ -9,7 +9,6 @@ use settings::config_file::{self, Dialect};
 
 use super::adapt::{Adapted, Target, adapt};
 use super::*;
-use crate::command::ServerService;
 
 const FIXTURE: &[u8] = include_bytes!("../../../../testing/e2e/fixtures/snapshots/server-settings.json");
 

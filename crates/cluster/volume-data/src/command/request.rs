@@ -197,7 +197,7 @@ impl<'a> Requester<'a> {
         }
         ensure!(
             resources.requests.is_some(),
-            "namespace {} has no PVC {}; to create it from a backup, pass --size and --to",
+            "namespace {} has no PVC {}; to create it from a backup, pass --size",
             self.namespace,
             request.from.as_deref().unwrap_or(name)
         );

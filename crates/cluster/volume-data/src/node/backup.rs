@@ -41,7 +41,8 @@ impl Session {
         let last_saved = Arc::default();
         let restic = self.start_restic(volume, password, Arc::clone(&last_saved)).await?;
 
-        let manifests = Manifests::new(&self.restic.data_dir, &volume.name);
+        let boot_id = self.blocking(|| Ok(host::system::machine()?.boot_id)).await?;
+        let manifests = Manifests::new(&self.restic.data_dir, &volume.name, boot_id);
         let parent_id = parent.map(|parent| parent.id);
         let (store, id) = (manifests.clone(), parent_id.clone());
         let parent = self.blocking(move || Ok(id.and_then(|id| store.load(&id)))).await?;

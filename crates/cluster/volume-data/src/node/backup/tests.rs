@@ -113,7 +113,7 @@ impl Site {
             is_paused: false,
             instants: Vec::new(),
         };
-        let manifests = Manifests::new(&data, "pv");
+        let manifests = Manifests::new(&data, "pv", "boot".to_owned());
         Site {
             volume,
             scratch,
@@ -236,6 +236,28 @@ fn a_placeholder_that_restic_has_read_does_not_become_a_backup() {
 }
 
 #[test]
+fn a_write_whose_times_a_power_cut_has_lost_is_backed_up() {
+    on_site("ext4", 7, async |site| {
+        shell(&site.volume, "echo old > ledger");
+        site.wait_until_idle().await;
+        let first = site.back_up(None, 0).await;
+
+        // The ioctl is FS_IOC_SHUTDOWN, without a flush of the journal.
+        let write_and_cut_power = r#"
+            sync -f mount
+            python3 -c 'import fcntl, os, struct; file = os.open("mount/volume/ledger", os.O_WRONLY)
+os.write(file, b"new"); os.fdatasync(file); fcntl.ioctl(file, 0x8004587d, struct.pack("I", 2))'
+            umount mount; mount -o loop image mount; grep -q new mount/volume/ledger
+        "#;
+        shell(site.volume.ancestors().nth(2).unwrap(), write_and_cut_power);
+
+        let data = site.volume.with_file_name("data");
+        let site = Site { manifests: Manifests::new(&data, "pv", "next-boot".to_owned()), ..site };
+        site.back_up(Some(&first), 0).await;
+    });
+}
+
+#[test]
 fn a_mount_is_reported_and_what_it_covers_is_saved() {
     for (kind, has_space) in [("xfs", true), ("ext4", false)] {
         on_site(kind, 6, async |site| {
@@ -253,7 +275,7 @@ fn a_mount_is_reported_and_what_it_covers_is_saved() {
 #[test]
 fn only_the_manifests_that_a_backup_may_need_are_kept() {
     let data = tempfile::tempdir().unwrap();
-    let [own, gone] = ["own", "gone"].map(|volume| Manifests::new(data.path(), volume));
+    let [own, gone] = ["own", "gone"].map(|volume| Manifests::new(data.path(), volume, "boot".to_owned()));
     let [first, second, third] =
         ["1", "2", "3"].map(|digit| Snapshot { id: digit.repeat(64), manifest: Arc::default() });
     gone.store(&first, None).unwrap();

@@ -10,7 +10,7 @@ use crate::error::{Action, Error, Limit};
 use crate::hash::Hash;
 use crate::manifest::{Comparison, END_OF_TIME, Likeness, Manifest, UNSETTLED, look};
 use crate::open::open_root;
-use crate::settle::{Cutoff, write_back};
+use crate::settle::{Cutoff, await_write, write_back};
 use crate::walk::{Entry, Step, Survey, walk};
 
 /// A tree in which something has changed this recently is probably still changing.
@@ -86,6 +86,9 @@ impl Baseline {
             }
             if !is_saved || status.has_links() {
                 forecast.copy_bytes = forecast.copy_bytes.saturating_add(status.allocated);
+            }
+            if !is_saved && is_settled {
+                await_write(entry)?;
             }
             if !is_saved {
                 let holes = status.size.saturating_sub(status.allocated);

@@ -3,14 +3,16 @@
 //! Timestamps advance in ticks, so a second write in the same tick leaves no trace. A write through `mmap` sets them
 //! only when it dirties a clean page. So a ctime is proof only if its tick is over and the file was written back since.
 
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use rustix::fs::FileType;
+use rustix::fs::{FileType, OFlags, SeekFrom};
+use rustix::io::Errno;
 
 use crate::blocks::BLOCK;
-use crate::error::{Action, Result};
-use crate::open::{Status, Time, pause};
+use crate::error::{Action, Error, Result};
+use crate::open::{Status, Time, pause, reopen};
+use crate::walk::Entry;
 
 /// More than two ticks of the slowest kernel.
 const TICK: Duration = Duration::from_millis(25);
@@ -49,7 +51,7 @@ impl Cutoff {
         Cutoff { hides_mapped_writes: false, ..self }
     }
 
-    /// A write sets the ctime when it starts. Reading waits for a buffered write, but not for one with `O_DIRECT`, so
+    /// A write sets the ctime when it starts. Seeking data waits for a buffered write, but not for one with `O_DIRECT`, so
     /// a database's file that changed just before the cutoff should be compared once more.
     pub fn with_margin_for_direct_writes(self) -> Cutoff {
         Cutoff { margin_seconds: 1, ..self }
@@ -62,6 +64,25 @@ impl Cutoff {
         }
         let margin = if status.size > BLOCK { self.margin_seconds } else { 0 };
         status.ctime <= (self.time.0 - margin, self.time.1) && !self.hides_mapped_writes
+    }
+}
+
+/// Waits for a buffered write that has begun. It has set the ctime at its start, and on ext4 and btrfs a read would overtake it.
+pub(crate) fn await_write(entry: &Entry) -> Result<()> {
+    if entry.status.kind() != FileType::RegularFile || entry.status.size <= BLOCK {
+        return Ok(());
+    }
+    let Some(handle) = entry.handle()? else { return Ok(()) };
+
+    let file = match reopen(handle.as_fd(), OFlags::RDONLY) {
+        // A reader waits until the lease is given up.
+        Err(Error::Leased { .. }) => return Ok(()),
+        opened => opened?,
+    };
+    // Unlike a read, this takes the inode's lock.
+    match rustix::fs::seek(&file, SeekFrom::Data(0)) {
+        Ok(_) | Err(Errno::NXIO) => Ok(()),
+        Err(error) => Err(error).action("find the holes of"),
     }
 }
 

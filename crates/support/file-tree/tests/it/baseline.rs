@@ -179,3 +179,28 @@ fn a_tree_beyond_the_limits_is_refused_with_an_escaped_path() {
     shell(&long, "mkdir -p $(printf '%0250d/' {1..17})");
     assert!(matches!(survey(&long), Err(Error::Limit { limit: Limit::Path, .. })));
 }
+
+#[test]
+fn a_write_that_has_begun_ends_before_its_file_counts_as_unchanged() {
+    let disk = Disk::new("ext4");
+    let root = disk.directory("root");
+    shell(&root, "head -c 2M /dev/urandom > file");
+
+    // The write stalls on the second half of its buffer, until the userfaultfd is closed and that half reads as zeros.
+    let mut python = Python::start(&root);
+    for statement in [
+        "import ctypes, os, struct, threading",
+        &format!("faults = ctypes.CDLL(None).syscall({}, 0)", nix::libc::SYS_userfaultfd),
+        "UFFDIO_API, UFFDIO_REGISTER, HALF = 0xc018aa3f, 0xc020aa00, 1 << 20",
+        "fcntl.ioctl(faults, UFFDIO_API, struct.pack('3Q', 0xaa, 0, 0))",
+        "m = mmap.mmap(-1, 2 * HALF, mmap.MAP_PRIVATE); start = ctypes.addressof(ctypes.c_char.from_buffer(m))",
+        "fcntl.ioctl(faults, UFFDIO_REGISTER, struct.pack('4Q', start + HALF, HALF, 1, 0))",
+        "threading.Thread(target=os.write, args=(os.open('file', os.O_WRONLY), m)).start()",
+        "os.read(faults, 32); threading.Timer(1, os.close, [faults]).start()",
+    ] {
+        python.run(statement);
+    }
+
+    Baseline::take(&root, &Manifest::default()).unwrap();
+    shell(&root, "cmp -n 2M file /dev/zero");
+}

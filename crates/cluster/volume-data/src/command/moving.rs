@@ -205,6 +205,10 @@ async fn move_all(context: &Context, survey: &Survey, from: &str, request: &Requ
                         );
                         halted.push(key.namespace.clone());
                     }
+                    Ok(Moved::FailedAndPodsNotReady(error)) => {
+                        stays(&format!("{error:#}. Its pods are not ready again"));
+                        halted.push(key.namespace.clone());
+                    }
                     Err(error) => stays(&format!("{error:#}")),
                 }
             }
@@ -225,6 +229,7 @@ async fn move_all(context: &Context, survey: &Survey, from: &str, request: &Requ
 enum Moved {
     Done,
     PodsNotReady,
+    FailedAndPodsNotReady(anyhow::Error),
 }
 
 struct Mover<'a> {
@@ -248,16 +253,43 @@ impl Mover<'_> {
         let (id, now) = (self.context.entropy.suffix(REQUEST_ID_LENGTH), self.context.clock.now());
         let request = Request { id, time: Some(now), ..request.clone() };
         println!("moving {}", self.claim);
-        Requester::new(self.context, &self.claim.namespace).submit(&self.claim.name, request.clone()).await?;
+        let requester = Requester::new(self.context, &self.claim.namespace);
+        let outcome = requester.submit(&self.claim.name, request.clone()).await;
+
+        // A move that fails may have stopped its pods too. Those that it has left alone are not its concern.
+        if let Err(error) = outcome {
+            if self.context.shutdown.is_cancelled() || !self.has_replaced(&pods).await? {
+                return Err(error);
+            }
+            return if self.await_ready(ready, None).await? {
+                Err(error)
+            } else {
+                Ok(Moved::FailedAndPodsNotReady(error))
+            };
+        }
 
         // A forced move may be meant to lose its pods.
-        if request.force {
-            return Ok(Moved::Done);
-        }
-        let waiting = tokio::time::timeout(READY_TIMEOUT, self.wait_for_pods(ready, from));
+        let is_done = request.force || self.await_ready(ready, Some(from)).await?;
+        Ok(if is_done { Moved::Done } else { Moved::PodsNotReady })
+    }
+
+    /// Whether one of these pods is gone, and a controller would replace it. A Job's may just have finished.
+    async fn has_replaced(&self, before: &[PartialPod]) -> Result<bool> {
+        let now = self.pods().await?;
+        let is_replaced = |pod: &PartialPod| {
+            let mut owners = pod.metadata.owner_references.iter().flatten();
+            owners.any(|owner| owner.controller == Some(true) && owner.kind != "Job")
+                && now.iter().all(|other| other.metadata.uid != pod.metadata.uid)
+        };
+        Ok(before.iter().any(is_replaced))
+    }
+
+    /// Whether so many pods have become ready in time, other than on `old_node`.
+    async fn await_ready(&self, count: usize, old_node: Option<&str>) -> Result<bool> {
+        let waiting = tokio::time::timeout(READY_TIMEOUT, self.wait_for_pods(count, old_node));
         match self.context.shutdown.run_until_cancelled(waiting).await {
-            Some(Ok(waited)) => waited.map(|()| Moved::Done),
-            Some(Err(_)) | None => Ok(Moved::PodsNotReady),
+            Some(Ok(waited)) => waited.map(|()| true),
+            Some(Err(_)) | None => Ok(false),
         }
     }
 
@@ -290,9 +322,14 @@ impl Mover<'_> {
         Ok(pods)
     }
 
-    async fn wait_for_pods(&self, count: usize, old_node: &str) -> Result<()> {
+    async fn wait_for_pods(&self, count: usize, old_node: Option<&str>) -> Result<()> {
         let mut has_said = false;
-        while self.pods().await?.iter().filter(|pod| is_ready(*pod) && node_name(*pod) != old_node).count()
+        while self
+            .pods()
+            .await?
+            .iter()
+            .filter(|pod| is_ready(*pod) && Some(node_name(*pod)) != old_node)
+            .count()
             < count
         {
             if !std::mem::replace(&mut has_said, true) {

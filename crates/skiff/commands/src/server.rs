@@ -112,6 +112,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if let Some(mut config) = volumes {
         config.writer = Some(backup::RepositoryWriter::new(datastore.store(), config.server.clone()));
         config.snapshots = RepositorySnapshots::new(flags.own_installation()?, &flags.snapshots, &datastore);
+        config.controllers = Some(plan.components.controller_identities(&server));
         start_local_storage(&server, config, &context, datastore.is_shared(), &mut components);
     }
 

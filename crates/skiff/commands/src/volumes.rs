@@ -55,5 +55,6 @@ pub fn controller_config(flags: &ServerFlags) -> Result<Option<Config>> {
         snapshots: None,
         writer: None,
         profiles: Default::default(),
+        controllers: None,
     }))
 }

@@ -217,19 +217,23 @@ impl Forecast {
             quotas.push(Quota::of(&to_json_value(&quota)?));
         }
 
-        for successor in self.successors.iter_mut().filter(|successor| successor.is_template) {
-            let refusal = match try_creating(client, namespace, &successor.pod).await {
-                Ok(admitted) => {
-                    successor.pod = admitted;
-                    continue;
-                }
-                Err(kube::Error::Api(refusal)) => refusal,
-                Err(error) => return Err(error.into()),
-            };
+        for successor in &mut self.successors {
+            let Some(creator) = successor.creator else { continue };
+            // Policies often exempt administrators, or admit only controllers.
+            let creator = environment.config.controllers.as_ref().map(|clients| clients.client(creator));
+            let refusal =
+                match try_creating(creator.as_ref().unwrap_or(client), namespace, &successor.pod).await {
+                    Ok(admitted) => {
+                        successor.pod = admitted;
+                        continue;
+                    }
+                    Err(kube::Error::Api(refusal)) => refusal,
+                    Err(error) => return Err(error.into()),
+                };
             let Some(old) = &successor.replaces else { continue };
 
             // The old pod still counts. A quota is checked last, and again below.
-            if refusal.code == 403 && exceeded_quota(&quotas, &[], &[old], now)?.is_some() {
+            if is_over_quota(&refusal) && exceeded_quota(&quotas, &[], &[old], now)?.is_some() {
                 successor.pod =
                     copy_of(old, successor.pod.spec.as_ref().and_then(|spec| spec.node_name.clone()));
             } else if change.is_serving && !is_forced {
@@ -253,6 +257,11 @@ impl Forecast {
         }
         Ok(())
     }
+}
+
+/// Only the message tells a quota's refusal from that of an earlier check, such as Pod Security.
+fn is_over_quota(refusal: &kube::core::Status) -> bool {
+    refusal.code == 403 && refusal.message.contains(" is forbidden: exceeded quota: ")
 }
 
 /// Nothing is stored.

@@ -96,6 +96,8 @@ pub struct Config {
     pub writer: Option<::backup::RepositoryWriter>,
     /// The scheduler's, whose filters say where a volume's pods could run.
     pub profiles: scheduler::profile::Profiles,
+    /// The controllers' identities, under which their next pods are tried. Without them, it uses its own.
+    pub controllers: Option<api_client::service_account::ServiceAccountClients>,
 }
 
 struct Controller {

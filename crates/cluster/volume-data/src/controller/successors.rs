@@ -23,6 +23,20 @@ pub enum Kind {
     ReplicationController,
 }
 
+impl Kind {
+    /// The service account of the controller that creates its pods.
+    fn pod_creator(self) -> &'static str {
+        match self {
+            Kind::CronJob | Kind::Job => "job-controller",
+            Kind::DaemonSet => "daemon-set-controller",
+            Kind::Deployment | Kind::ReplicaSet => "replicaset-controller",
+            Kind::ReplicationController => "replication-controller",
+        }
+    }
+}
+
+const MEMBER_CREATOR: &str = "statefulset-controller";
+
 pub struct Workload {
     pub kind: Kind,
     pub metadata: ObjectMeta,
@@ -45,8 +59,8 @@ pub struct Successor {
     pub label: String,
     /// It has a `nodeName` only if it cannot do without.
     pub pod: Pod,
-    /// Whether that is a template's, and so lacks what admission adds.
-    pub is_template: bool,
+    /// The service account of the controller that creates it, if it is a template's and so lacks what admission adds.
+    pub creator: Option<&'static str>,
     /// The pod that is deleted for it.
     pub replaces: Option<Pod>,
     /// Whether it runs only now and then, or may never have had the space beside the others.
@@ -249,14 +263,20 @@ impl Tenants {
             successors.push(Successor {
                 label: format!("pod {}", name(&pod.metadata)),
                 pod: (*pod).clone(),
-                is_template: false,
+                creator: None,
                 replaces: None,
                 is_occasional: has_replacements,
             });
         }
 
-        for (label, pod) in self.dormant_pods(&users, claims) {
-            successors.push(Successor { label, pod, is_template: true, replaces: None, is_occasional: true });
+        for (label, pod, creator) in self.dormant_pods(&users, claims) {
+            successors.push(Successor {
+                label,
+                pod,
+                creator: Some(creator),
+                replaces: None,
+                is_occasional: true,
+            });
         }
         successors
     }
@@ -270,26 +290,27 @@ impl Tenants {
 
         let old_name = name(&old.metadata);
         let from_template = match (member, self.workload_of(&old.metadata)) {
-            (Some(member), _) if !member.keeps_revision() => Some(member.new_pod()),
+            (Some(member), _) if !member.keeps_revision() => Some((member.new_pod(), MEMBER_CREATOR)),
             (_, Some(workload)) => {
                 let mut pod = pod_from(&workload.template, &workload.metadata, old_name.to_owned());
                 pod.metadata.owner_references.clone_from(&old.metadata.owner_references);
-                Some(pod)
+                Some((pod, workload.kind.pod_creator()))
             }
             // An operator's next pod is most likely as its last.
             _ => None,
         };
+        let (pod, creator) = from_template.unzip();
         Some(Successor {
             label: format!("pod {old_name}"),
-            is_template: from_template.is_some(),
-            pod: from_template.unwrap_or_else(|| copy_of(old, None)),
+            creator,
+            pod: pod.unwrap_or_else(|| copy_of(old, None)),
             replaces: Some(old.clone()),
             is_occasional: false,
         })
     }
 
-    /// A pod of each workload that has none with these PVCs now, but would give them to its next.
-    fn dormant_pods(&self, users: &[&Pod], claims: &[String]) -> Vec<(String, Pod)> {
+    /// A pod of each workload that has none with these PVCs now, but would give them to its next. With its label and creator.
+    fn dormant_pods(&self, users: &[&Pod], claims: &[String]) -> Vec<(String, Pod, &'static str)> {
         let mut pods = Vec::new();
         for Workload { kind, metadata, template } in &self.workloads {
             let is_own = |pod: &&Pod| {
@@ -305,6 +326,7 @@ impl Tenants {
                 pods.push((
                     format!("a pod of {kind:?} {}", name(metadata)),
                     pod_from(template, metadata, pod_name),
+                    kind.pod_creator(),
                 ));
             }
         }
@@ -313,11 +335,11 @@ impl Tenants {
             if !users.iter().any(|pod| is_controlled_by(&pod.metadata, &set.metadata)) {
                 let member = claims.iter().find_map(|claim| Member::of_claim(set, claim));
                 let pod = member.unwrap_or(Member::first(set)).new_pod();
-                pods.push((format!("pod {}", name(&pod.metadata)), pod));
+                pods.push((format!("pod {}", name(&pod.metadata)), pod, MEMBER_CREATOR));
             }
         }
 
-        pods.retain(|(_, pod)| uses_any(pod, claims));
+        pods.retain(|(_, pod, _)| uses_any(pod, claims));
         pods
     }
 

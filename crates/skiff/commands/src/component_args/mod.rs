@@ -207,6 +207,14 @@ impl ComponentSettings {
         let accounts = if *has_service_account_credentials { Some(accounts) } else { None };
         (controllers::Config { accounts, ..config.clone() }, embedded.clone())
     }
+
+    /// Clients that act as the controllers do, whether or not those have service accounts of their own.
+    pub fn controller_identities(&self, server: &Arc<ApiServer>) -> ServiceAccountClients {
+        let (server, has_accounts) = (server.clone(), self.controllers.has_service_account_credentials);
+        ServiceAccountClients::in_process(move |name| {
+            server.client(if has_accounts { gate::controller(name) } else { gate::controller_manager() })
+        })
+    }
 }
 
 impl GateSettings {

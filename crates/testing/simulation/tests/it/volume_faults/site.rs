@@ -127,6 +127,7 @@ impl Site {
             snapshots: None,
             writer: Some(writer),
             profiles: Default::default(),
+            controllers: None,
         };
 
         let context = self.world.0.context_as(administrator());

@@ -139,17 +139,35 @@ fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
     server.run("skiff kubectl cordon server-1");
     server.assert_refused("restore db", "cannot run on node server-1: node(s) were unschedulable");
 
-    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted");
-    server.wait_for("skiff kubectl run probe -n shop --image none --dry-run=server", "violates PodSecurity");
-    server.assert_refused("move db", "would not be created again…violates PodSecurity");
-    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce-");
-
     // A quota that is exactly full has space for a successor.
     server.run("skiff kubectl create quota pods -n shop --hard pods=1");
     server.wait_for("skiff kubectl get quota -n shop", "2/1");
     server.assert_refused("move db", "exceed the ResourceQuota pods");
     server.run(r#"skiff kubectl patch quota pods -n shop -p '{"spec": {"hard": {"pods": "2"}}}'"#);
     server.wait_for("skiff kubectl get quota -n shop", "2/2");
+
+    // The full quota hides no other refusal.
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted");
+    server.wait_for("skiff kubectl run probe -n shop --image none --dry-run=server", "violates PodSecurity");
+    server.assert_refused("move db", "would not be created again…violates PodSecurity");
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce-");
+
+    // It is the controller that has to be admitted.
+    server.create(&[
+        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: freeze}, spec: {
+             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]},
+             validations: [{message: frozen, expression: "'system:masters' in request.userInfo.groups"}]}}"#
+            .to_owned(),
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: freeze},
+          spec: {policyName: freeze, validationActions: [Deny]}}"
+            .to_owned(),
+    ]);
+    let probe =
+        "skiff kubectl run probe -n shop --image none --dry-run=server --as system:kube-controller-manager";
+    server.wait_for(probe, "frozen");
+    server.assert_refused("move db", "would not be created again…frozen");
+    server.run("skiff kubectl delete validatingadmissionpolicybinding freeze");
+    server.wait_for(probe, "exceeded quota");
 
     // A team may read neither PVs nor Nodes.
     server.run(
@@ -202,11 +220,14 @@ fn the_volumes_of_a_pod_move_together_or_not_at_all() {
     // The target is lost to the pod at the last moment, and its own node is cordoned.
     server.run(
         "cd /var/lib/skiff/storage/*_shop_logs; echo kept >note; touch busy; cd - >/dev/null; skiff kubectl cordon server-1
-         setsid --fork skiff volume move db -n shop >move.log 2>&1 </dev/null",
+         setsid --fork skiff volume move --all --from server-1 -n shop >move.log 2>&1 </dev/null",
     );
     server.wait_for("skiff kubectl get pods -n shop", "Terminating");
     server.run("skiff kubectl cordon agent-1; rm /var/lib/skiff/storage/*_shop_logs/busy");
-    server.wait_for("cat move.log", "cannot run on node agent-1");
+    server.wait_for("cat move.log", "shop/db stays…cannot run on node agent-1");
+    // The next volume's turn comes only once the pod is back.
+    server.run("skiff kubectl get pods -n shop | grep -q '1/1 *Running'");
+    server.wait_for("cat move.log", "not ready for a drain");
     server.wait_for_counter("server-1");
     assert_eq!(
         (server.run(NODES_OF_VOLUMES).as_str(), agent.directories().as_str()),

@@ -72,13 +72,12 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         ha.withdraw_on_failure(open_checked(&plan, &flags, &mut lock, &ha).await).await?;
     let token = ha.token_acceptor()?;
     token.accept(&certificates.pki)?;
-    let pki = &certificates.pki;
     let tls = certificates.serving.subscribe();
     let loopback = server.client(apiserver::loopback::identity());
     let context = BaseContext::new(&shutdown).context(loopback.clone());
 
     let mut components: JoinSet<Result<()>> = JoinSet::new();
-    let authority = pki.signing_ca().to_owned();
+    let authority = certificates.pki.signing_ca().to_owned();
     components.spawn_boxed(node_token::create(context.clone(), plan.data_dir.clone(), authority).await);
     let tls = move || tls.borrow().clone();
     let serving = apiserver::serve::listen_reloading(server.clone(), listener, tls, shutdown.clone());

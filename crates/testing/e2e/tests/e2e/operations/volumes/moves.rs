@@ -85,6 +85,31 @@ fn a_volume_moves_while_it_is_written_and_is_restored_when_its_node_dies() {
     assert_eq!(agent.describe_odd_files("/var/lib/skiff/storage/*_shop_copy"), odd_files);
 }
 
+/// The namespace's quota is full, which must hide no other refusal.
+fn assert_admission_refuses_move(server: &Host<'_>) {
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted");
+    server.wait_for("skiff kubectl run probe -n shop --image none --dry-run=server", "violates PodSecurity");
+    server.assert_refused("move db", "would not be created again…violates PodSecurity");
+    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce-");
+
+    // It is the controller that has to be admitted.
+    server.create(&[
+        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: freeze}, spec: {
+             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]},
+             validations: [{message: frozen, expression: "'system:masters' in request.userInfo.groups"}]}}"#
+            .to_owned(),
+        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: freeze},
+          spec: {policyName: freeze, validationActions: [Deny]}}"
+            .to_owned(),
+    ]);
+    let probe =
+        "skiff kubectl run probe -n shop --image none --dry-run=server --as system:kube-controller-manager";
+    server.wait_for(probe, "frozen");
+    server.assert_refused("move db", "would not be created again…frozen");
+    server.run("skiff kubectl delete validatingadmissionpolicybinding freeze");
+    server.wait_for(probe, "exceeded quota");
+}
+
 #[test]
 fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
     let network = network("volume-refusals");
@@ -146,28 +171,7 @@ fn a_move_is_refused_if_a_pod_would_stay_down_or_a_volume_be_deleted() {
     server.run(r#"skiff kubectl patch quota pods -n shop -p '{"spec": {"hard": {"pods": "2"}}}'"#);
     server.wait_for("skiff kubectl get quota -n shop", "2/2");
 
-    // The full quota hides no other refusal.
-    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted");
-    server.wait_for("skiff kubectl run probe -n shop --image none --dry-run=server", "violates PodSecurity");
-    server.assert_refused("move db", "would not be created again…violates PodSecurity");
-    server.run("skiff kubectl label namespace shop pod-security.kubernetes.io/enforce-");
-
-    // It is the controller that has to be admitted.
-    server.create(&[
-        r#"{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicy, metadata: {name: freeze}, spec: {
-             matchConstraints: {resourceRules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]},
-             validations: [{message: frozen, expression: "'system:masters' in request.userInfo.groups"}]}}"#
-            .to_owned(),
-        "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingAdmissionPolicyBinding, metadata: {name: freeze},
-          spec: {policyName: freeze, validationActions: [Deny]}}"
-            .to_owned(),
-    ]);
-    let probe =
-        "skiff kubectl run probe -n shop --image none --dry-run=server --as system:kube-controller-manager";
-    server.wait_for(probe, "frozen");
-    server.assert_refused("move db", "would not be created again…frozen");
-    server.run("skiff kubectl delete validatingadmissionpolicybinding freeze");
-    server.wait_for(probe, "exceeded quota");
+    assert_admission_refuses_move(server);
 
     // A team may read neither PVs nor Nodes.
     server.run(

@@ -72,6 +72,12 @@ impl Job {
         let mut catalog = repository.read_catalog().await?;
         self.record_catalog(repository, &catalog).await?;
 
+        // The attempt may have ended before it had made sure that its data is there.
+        if self.find_unfinished(objects, request, &catalog, &settings.schedule).is_some() {
+            repository.clear_dead_locks().await?;
+            repository.match_index_to_packs(&mut catalog).await?;
+            self.record_catalog(repository, &catalog).await?;
+        }
         if let Some(unfinished) = self.find_unfinished(objects, request, &catalog, &settings.schedule) {
             return self.complete_backup(objects, request, unfinished).await;
         }
@@ -201,7 +207,7 @@ impl Job {
         };
 
         gateway.release_locks().await?;
-        self.environment.repositories()?.confirm_writer(repository).await?;
+        repository.files.confirm_writer().await?;
         entry.id = gateway.publish().await?;
         match &reply.contents {
             Some(contents) => (entry.bytes, entry.has_holes) = (contents.bytes, contents.has_holes),
@@ -212,6 +218,7 @@ impl Job {
                 (entry.bytes, entry.has_holes) = (found.bytes, found.has_holes);
             }
         }
+        catalog.backups.retain(|earlier| !earlier.is_lost);
         catalog.backups.push(entry.clone());
         catalog.inventory = catalog.inventory.map(|before| gateway.inventory_after(before));
         repository.save_catalog(catalog).await?;

@@ -138,7 +138,7 @@ impl Job {
 
         // Only now is it known which backups are sound, and count.
         self.slot.set_step("pruning");
-        self.environment.repositories()?.confirm_writer(repository).await?;
+        repository.files.confirm_writer().await?;
         repository
             .apply_retention(catalog, &self.volume, &self.environment.backup_settings()?.retention)
             .await?;
@@ -152,11 +152,15 @@ impl Job {
         self.slot.set_step("pruning a full repository");
         *self.environment.repository_full.lock() = Some(self.environment.context.clock.now());
 
-        self.environment.repositories()?.confirm_writer(repository).await?;
+        repository.files.confirm_writer().await?;
         repository
             .apply_retention(catalog, &self.volume, &self.environment.backup_settings()?.retention)
             .await?;
-        repository.free_space(catalog).await
+        let freed = repository.free_space(catalog).await;
+
+        // Otherwise backups would use up the reserve, and the next pruning could not begin.
+        repository.keep_reserve().await;
+        freed
     }
 
     /// Looks for damage in the files that a restic has read before it failed. Returns whether it has repaired some.

@@ -272,6 +272,12 @@ impl LocalVolume {
 
     /// The repository has been read.
     pub fn listed(&mut self, listing: &Listing) {
+        // If all of the volume's backups have disappeared, the next one must not wait for the schedule.
+        let has_own = |backups: &[Backup]| backups.iter().any(|backup| !backup.is_of_earlier_volume);
+        if has_own(&self.record.backups) && !has_own(&listing.backups) {
+            self.record.backed_up = None;
+        }
+
         self.record.backups.clone_from(&listing.backups);
         self.record.health.damage.clone_from(&listing.damage);
         self.record.backed_up = self.record.backed_up.max(listing.inherited);
@@ -349,6 +355,20 @@ mod tests {
         volume
             .abort(&Abort { request: &request, action: Action::Move, failure, concerns_backups: true })
             .unwrap();
+    }
+
+    #[test]
+    fn a_volume_whose_backups_have_all_disappeared_is_not_backed_up() {
+        let time = Timestamp::UNIX_EPOCH;
+        let backup =
+            Backup { id: "1".to_owned(), time, bytes: 1, is_of_earlier_volume: false, is_damaged: false };
+        let mut volume = moving_volume();
+        volume.backed_up(time);
+
+        for (backups, expected) in [(vec![backup], Some(time)), (Vec::new(), None)] {
+            volume.listed(&Listing { backups, damage: None, inherited: None });
+            assert_eq!(volume.record.backed_up, expected);
+        }
     }
 
     #[test]

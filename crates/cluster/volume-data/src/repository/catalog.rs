@@ -10,6 +10,8 @@ use jiff::{SignedDuration, Timestamp};
 use pod_rules::volume_status::{Backup, Failure};
 use serde::{Deserialize, Serialize};
 
+use super::files::path_of;
+
 const VERSION: u32 = 1;
 /// As restic prints them.
 const SHORT_ID_LENGTH: usize = 8;
@@ -45,6 +47,9 @@ pub struct Entry {
     pub has_holes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub damaged_since: Option<Timestamp>,
+    /// It is the latest, and its snapshot has disappeared. It counts as damaged.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_lost: bool,
 }
 
 impl Entry {
@@ -125,8 +130,11 @@ impl Default for Catalog {
 impl Catalog {
     /// `None` if it is damaged.
     pub fn decode(text: &[u8]) -> Result<Option<Catalog>> {
-        let Ok(catalog) = serde_json::from_slice::<Catalog>(text) else { return Ok(None) };
+        let Ok(mut catalog) = serde_json::from_slice::<Catalog>(text) else { return Ok(None) };
         ensure!(catalog.version <= VERSION, "the list of backups in the repository needs a later Skiff");
+
+        // Hidden files are deleted in the end.
+        catalog.hidden.retain(|path| path.split('/').all(|name| name != ".."));
         Ok(Some(catalog))
     }
 
@@ -146,6 +154,45 @@ impl Catalog {
     pub fn adopt(&mut self, entry: Entry) {
         let position = self.backups.iter().rposition(|earlier| earlier.precedes(&entry));
         self.backups.insert(position.map_or(0, |earlier| earlier + 1), entry);
+    }
+
+    /// Drops the backups that have no snapshot. Returns the latest if it is one of them, unless it was damaged and is given up.
+    pub fn retain_present(&mut self, snapshots: &BTreeSet<&str>) -> Option<Entry> {
+        let latest = self.backups.last().filter(|entry| !snapshots.contains(entry.id.as_str()));
+        let missing = latest.filter(|entry| entry.is_sound() || entry.is_lost).cloned();
+        self.backups.retain(|entry| snapshots.contains(entry.id.as_str()));
+
+        // One that is back stays damaged until its data has been traced.
+        for entry in self.backups.iter_mut().filter(|entry| entry.is_lost) {
+            entry.is_lost = false;
+            self.inventory = None;
+        }
+        missing
+    }
+
+    /// Keeps the latest backup listed without its snapshot, or an earlier one would silently take its place in a restore.
+    pub fn note_loss(&mut self, entry: Entry, directory: &str, now: Timestamp) {
+        // A retention removes one that has a successor, and `restic tag` saves it again under another ID.
+        if self.backups.last().is_some_and(|last| last.time == entry.time || !last.precedes(&entry)) {
+            return;
+        }
+
+        if !entry.is_lost {
+            let message = format!("the file {directory}/snapshots/{} has disappeared", entry.id);
+            self.damage = Some(Failure { time: now, message });
+        }
+        self.backups.push(Entry { is_lost: true, damaged_since: entry.damaged_since.or(Some(now)), ..entry });
+    }
+
+    /// Hides a damaged file from restic.
+    pub fn hide(&mut self, path: String, damage: Failure) {
+        // At once, since a full repository is pruned before its repair.
+        for entry in self.backups.iter_mut().filter(|entry| path_of("snapshots", &entry.id) == path) {
+            entry.damaged_since.get_or_insert(damage.time);
+        }
+        self.hidden.insert(path);
+        self.damage = Some(damage);
+        self.inventory = None;
     }
 
     /// The IDs of the PV's sound backups that the retention does not keep. Those of an earlier PVC of the same name stay.
@@ -170,14 +217,14 @@ impl Catalog {
         own().skip(1).filter(|entry| !kept.contains(&entry.id)).map(|entry| entry.id.clone()).collect()
     }
 
-    /// The IDs of the backups that were damaged by this time, and after which their volume has a sound one.
+    /// The IDs of the backups that were damaged by this time, and are lost, or after which their volume has a sound one.
     pub fn superseded(&self, damaged_by: Timestamp) -> Vec<String> {
         let mut superseded = Vec::new();
         for (position, entry) in self.backups.iter().enumerate() {
             let is_successor =
                 |later: &Entry| later.is_sound() && (entry.volume.is_empty() || later.volume == entry.volume);
             if entry.damaged_since.is_some_and(|since| since <= damaged_by)
-                && self.backups[position..].iter().any(is_successor)
+                && (entry.is_lost || self.backups[position..].iter().any(is_successor))
             {
                 superseded.push(entry.id.clone());
             }

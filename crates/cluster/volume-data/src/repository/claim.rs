@@ -84,7 +84,7 @@ impl ClaimRepository {
         Ok(())
     }
 
-    /// Lists exactly the snapshots that the repository has. That needs restic only for those that the catalog lacks.
+    /// Lists the snapshots that the repository has, and the latest if that is lost. Needs restic only for those that the catalog lacks.
     pub async fn read_catalog(&self) -> Result<Catalog> {
         let text =
             self.files.access(CATALOG, |store, path| store.read_whole(path, MAX_CATALOG_BYTES)).await?;
@@ -93,10 +93,14 @@ impl ClaimRepository {
 
         let mut catalog = stored.clone();
         let present: BTreeSet<&str> = snapshots.iter().map(|file| file.name.as_str()).collect();
-        catalog.backups.retain(|entry| present.contains(entry.id.as_str()));
+        let missing_latest = catalog.retain_present(&present);
         snapshots.retain(|file| catalog.find(&file.name).is_none());
         if !snapshots.is_empty() && self.is_created().await? {
             self.adopt(&mut catalog, snapshots).await?;
+        }
+
+        if let Some(entry) = missing_latest {
+            catalog.note_loss(entry, &self.files.directory, self.now());
         }
 
         // It is true without being stored, and a full repository must still be listed.
@@ -144,6 +148,7 @@ impl ClaimRepository {
     }
 
     pub async fn save_catalog(&self, catalog: &Catalog) -> Result<()> {
+        self.files.confirm_writer().await?;
         self.files.write(CATALOG, serde_json::to_vec(catalog)?.into()).await
     }
 

@@ -60,6 +60,7 @@ impl ClaimRepository {
             );
         }
 
+        self.reveal_intact(catalog).await?;
         let mut packs = self.files.list("data").await?;
         if extent == Extent::NextPart {
             let parts = (packs.iter().map(|pack| pack.size).sum::<u64>() / PART_BYTES).clamp(1, MAX_PARTS);
@@ -82,7 +83,33 @@ impl ClaimRepository {
         if !is_in_order {
             self.repair(catalog).await?;
         }
+
+        // Even if the pruning fails, the next check must read the next part.
+        self.save_catalog(catalog).await?;
         Ok(bytes)
+    }
+
+    /// Shows restic the hidden files that have been brought back, or can be read again. Returns whether there are any.
+    pub(super) async fn reveal_intact(&self, catalog: &mut Catalog) -> Result<bool> {
+        let mut has_revealed = false;
+        for path in catalog.hidden.clone() {
+            if self.files.size(&path).await?.is_none() || self.files.is_damaged(&path).await? {
+                continue;
+            }
+
+            let mut revealed = catalog.clone();
+            revealed.inventory = None;
+            revealed.hidden.remove(&path);
+            // One of another repository is intact too.
+            if let Some(id) = path.strip_prefix("snapshots/")
+                && !self.run_to_end(&revealed, &["cat", "--no-lock", "snapshot", id]).await?.0.success()
+            {
+                continue;
+            }
+            *catalog = revealed;
+            has_revealed = true;
+        }
+        Ok(has_revealed)
     }
 
     /// Hides those of the files that are damaged. Returns whether there are any; the index must then be repaired.
@@ -96,9 +123,7 @@ impl ClaimRepository {
             let message =
                 format!("the file {}/{path} has other contents than were written", self.files.directory);
             tracing::error!("{message}");
-            catalog.damage = Some(Failure { time: self.now(), message });
-            catalog.hidden.insert(path);
-            catalog.inventory = None;
+            catalog.hide(path, Failure { time: self.now(), message });
             has_damage = true;
         }
         Ok(has_damage)
@@ -129,7 +154,7 @@ impl ClaimRepository {
         let mut suspects = BTreeSet::new();
         let mut damaged = BTreeSet::new();
         for entry in &catalog.backups {
-            if catalog.hidden.contains(&path_of("snapshots", &entry.id)) {
+            if entry.is_lost || catalog.hidden.contains(&path_of("snapshots", &entry.id)) {
                 damaged.insert(entry.id.clone());
             } else if !all.success() {
                 let (one, gateway) = self.run_to_end(catalog, &[&TRACE[..], &[&entry.id]].concat()).await?;

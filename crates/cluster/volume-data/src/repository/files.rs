@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
+use backup::RepositoryWriter;
 use backup::repository::{ListedFile, Store, is_outage};
 use bytes::Bytes;
+use rustix::io::Errno;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 use transport::retry::Backoff;
@@ -44,11 +46,23 @@ pub struct Files {
     pub directory: String,
     pub progress: Arc<Progress>,
     patience: Duration,
+    writer: Option<RepositoryWriter>,
 }
 
 impl Files {
     pub fn new(store: Arc<Store>, directory: String, progress: Arc<Progress>) -> Files {
-        Files { store, directory, progress, patience: PATIENCE }
+        Files { store, directory, progress, patience: PATIENCE, writer: None }
+    }
+
+    /// The same files, of which none is deleted once another cluster has taken over.
+    pub fn guarded_by(self, writer: RepositoryWriter) -> Files {
+        Files { writer: Some(writer), ..self }
+    }
+
+    /// Fails unless the cluster is still the writer. Another may have taken over during a long job.
+    pub async fn confirm_writer(&self) -> Result<()> {
+        let Some(writer) = self.writer.clone() else { return Ok(()) };
+        Ok(self.access("", move |store, _| writer.check(store)).await??)
     }
 
     /// The same files, for work that is not worth a wait.
@@ -106,10 +120,12 @@ impl Files {
     }
 
     pub async fn delete(&self, path: &str) -> Result<()> {
+        // A new writer removes this one's locks, and its backups reuse the data that this one has found unused.
+        self.confirm_writer().await?;
         self.access(path, Store::delete).await
     }
 
-    /// Whether a file of restic's has other contents than its name says. A missing one has not.
+    /// Whether a file of restic's has other contents than its name says, or the disk has lost them. A missing one has not.
     pub async fn is_damaged(&self, path: &str) -> Result<bool> {
         // A fault on the way must not condemn a sound file.
         Ok(self.differs_from_name(path).await? && self.differs_from_name(path).await?)
@@ -128,13 +144,34 @@ impl Files {
             let read = move |store: &Store, path: &str| {
                 Ok(digest.clone().chain_update(store.read(path, piece.clone())?))
             };
-            digest = self.access(path, read).await?;
+            digest = match self.access(path, read).await {
+                Err(error) if is_media_error(&error) => return Ok(true),
+                read => read?,
+            };
         }
         Ok(!path.ends_with(&hex::encode(digest.finalize())))
     }
 }
 
+/// How a bad sector shows, and a wrong checksum on btrfs or ZFS.
+pub fn is_media_error(error: &anyhow::Error) -> bool {
+    error.downcast_ref::<std::io::Error>().and_then(Errno::from_io_error) == Some(Errno::IO)
+}
+
 /// Gives the error of a write its type.
 pub fn as_refusal(error: anyhow::Error) -> anyhow::Error {
     if is_outage(&error) { error } else { WriteRefused(describe_error(&error)).into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_error_of_the_medium_condemns_a_file() {
+        let error = |errno: Errno| anyhow::Error::new(std::io::Error::from(errno)).context("cannot read");
+
+        assert!(is_media_error(&error(Errno::IO)));
+        assert!(![Errno::ACCESS, Errno::STALE, Errno::NOMEM].map(error).iter().any(is_media_error));
+    }
 }

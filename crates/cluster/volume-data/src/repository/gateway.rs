@@ -22,7 +22,7 @@ use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::{Semaphore, watch};
 
-use super::files::{Files, WriteRefused, as_refusal, inventory_term, is_id, path_of};
+use super::files::{Files, WriteRefused, as_refusal, inventory_term, is_id, is_media_error, path_of};
 use super::locks;
 use crate::protocol::{REPOSITORY, blocking, describe_error, read_body, respond};
 
@@ -118,6 +118,7 @@ pub struct Gateway {
 struct StoreFailure {
     message: String,
     is_refused_write: bool,
+    is_media_error: bool,
 }
 
 fn id_of(path: &str) -> &str {
@@ -146,15 +147,16 @@ impl Gateway {
         let failed = async { failure.wait_for(Option::is_some).await.map(|failure| failure.clone()) };
         tokio::select! {
             biased;
-            Ok(Some(StoreFailure { message, is_refused_write })) = failed => {
+            Ok(Some(StoreFailure { message, is_refused_write, .. })) = failed => {
                 Err(if is_refused_write { WriteRefused(message).into() } else { anyhow!(message) })
             }
             outcome = work => outcome,
         }
     }
 
+    /// As a whole, and not in one damaged file.
     pub fn has_store_failed(&self) -> bool {
-        self.failure.borrow().is_some()
+        self.failure.borrow().as_ref().is_some_and(|failure| !failure.is_media_error)
     }
 
     /// If restic fails, one of these may be damaged.
@@ -186,8 +188,11 @@ impl Gateway {
     /// Notes an error of the store for [`Self::guard`].
     fn watch<T>(&self, result: Result<T>) -> Result<T> {
         if let Err(error) = &result {
-            let failure =
-                StoreFailure { message: describe_error(error), is_refused_write: error.is::<WriteRefused>() };
+            let failure = StoreFailure {
+                message: describe_error(error),
+                is_refused_write: error.is::<WriteRefused>(),
+                is_media_error: is_media_error(error),
+            };
             self.failure.send_modify(|first| *first = first.take().or(Some(failure)));
         }
         result

@@ -163,12 +163,6 @@ impl Repositories {
         Ok(Repository { store: Arc::new(store), key, may_write })
     }
 
-    /// Fails unless the cluster is still the writer. Another may have taken over during a long job.
-    pub async fn confirm_writer(&self, repository: &ClaimRepository) -> Result<()> {
-        let writer = self.writer.clone();
-        Ok(repository.files.access("", move |store, _| writer.check(store)).await??)
-    }
-
     /// The part in this directory, for the job of the PV `volume`.
     pub async fn open_claim(
         &self,
@@ -183,7 +177,7 @@ impl Repositories {
             cluster: self.cluster().await?,
             may_write,
             data_lock: self.data_lock(&directory),
-            files: Files::new(store, directory, progress),
+            files: Files::new(store, directory, progress).guarded_by(self.writer.clone()),
             context: self.context.clone(),
             restic: self.restic.clone(),
             work_dir: self.restic.work_dirs(Side::Server).join(volume),

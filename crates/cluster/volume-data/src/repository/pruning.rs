@@ -58,6 +58,9 @@ impl ClaimRepository {
             return Ok(());
         }
 
+        if self.reveal_intact(catalog).await? {
+            self.repair(catalog).await?;
+        }
         let superseded = catalog.superseded(self.now());
         self.forget(catalog, superseded).await?;
         if let Some(entry) = catalog.backups.iter().find(|entry| !entry.is_sound()) {

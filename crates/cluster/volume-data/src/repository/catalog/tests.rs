@@ -85,3 +85,46 @@ fn a_damaged_backup_pushes_out_no_sound_one_and_stays_until_it_has_a_successor()
     assert_eq!(catalog.superseded(noticed), ["damaged"]);
     assert!(catalog.superseded(noticed - DAMAGE_PERIOD).is_empty());
 }
+
+#[test]
+fn a_latest_backup_that_disappears_is_damage_until_it_has_a_successor() {
+    let backups = vec![entry("first", 1, "2027-01-01T03:00"), entry("second", 2, "2027-01-02T03:00")];
+    let mut catalog = Catalog { backups, ..Catalog::default() };
+    let noticed = entry("", 0, "2027-01-05T00:00").time;
+
+    for now in [noticed, noticed + DAMAGE_PERIOD] {
+        let missing = catalog.retain_present(&["first"].into()).unwrap();
+        catalog.note_loss(missing, "shop_1/db", now);
+        assert_eq!(ids(&catalog), ["first", "second"]);
+        assert_eq!(catalog.newest_sound().unwrap().id, "first");
+        assert_eq!(catalog.damage.as_ref().unwrap().time, noticed);
+    }
+    assert_eq!(catalog.superseded(noticed), ["second"]);
+
+    let missing = catalog.retain_present(&["first", "third"].into()).unwrap();
+    catalog.adopt(entry("third", 3, "2027-01-06T03:00"));
+    catalog.note_loss(missing, "shop_1/db", noticed);
+    assert_eq!(ids(&catalog), ["first", "third"]);
+
+    let missing = catalog.retain_present(&["first", "tagged"].into()).unwrap();
+    catalog.adopt(entry("tagged", 3, "2027-01-06T03:00"));
+    catalog.note_loss(missing, "shop_1/db", noticed);
+    assert_eq!(ids(&catalog), ["first", "tagged"]);
+}
+
+#[test]
+fn a_backup_with_a_hidden_snapshot_is_damaged_at_once_and_can_be_given_up() {
+    let backups = vec![entry("first", 1, "2027-01-01T03:00"), entry("second", 2, "2027-01-02T03:00")];
+    let mut catalog = Catalog { backups, ..Catalog::default() };
+
+    catalog
+        .hide("snapshots/second".to_owned(), Failure { time: Timestamp::UNIX_EPOCH, message: String::new() });
+    assert!(catalog.expired("pvc-1", &[("last", 1)]).is_empty());
+    assert_eq!(catalog.retain_present(&["first"].into()), None);
+}
+
+#[test]
+fn no_file_outside_the_directory_is_hidden() {
+    let catalog = Catalog::decode(br#"{"hidden": ["../other/config", "index/1"]}"#).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(catalog.hidden), ["index/1"]);
+}

@@ -46,7 +46,16 @@ fn damage_is_found_and_the_next_backup_is_whole() {
     server.volume("backup db");
     server.run(&format!("echo torn >$(echo {BACKUPS})/skiff-backups.json"));
     server.assert_restores_its_files();
+    server.run(&format!("cp {LARGEST_PACK} /mnt/backup/pack"));
     server.run(&format!("printf rot | dd of={LARGEST_PACK} bs=1 seek=1000 conv=notrunc status=none"));
+    server.assert_refused("restore db", "is damaged. The newest that is not is");
+
+    // A file that is brought back mends its backups.
+    server.run(&format!("cp /mnt/backup/pack {LARGEST_PACK}"));
+    assert_shows(&server.volume("check db"), "backups can be restored");
+
+    // An earlier backup does not silently take the place of the latest.
+    server.run(&format!("rm $(ls -t {BACKUPS}/snapshots/* | head -n 1)"));
     server.assert_refused("restore db", "is damaged. The newest that is not is");
 
     server.run("umount /mnt/backup; systemctl restart skiff-server");
@@ -67,10 +76,15 @@ fn a_full_repository_recovers_and_is_maintained_without_new_backups() {
         if round == 2 {
             server.run("cat /dev/zero >/mnt/backup/other 2>/dev/null || true");
         }
-        server.write_table("8M");
+        server.write_table(if round == 0 { "10M" } else { "8M" });
         assert_shows(&server.volume("backup db"), "saved backup");
     }
     server.assert_restores_its_files();
+
+    // A backup that does not fit leaves the reserve.
+    server.write_table("20M");
+    server.assert_refused("backup db", "the repository takes no more");
+    server.run("test -s /mnt/backup/volumes/skiff-reserve");
 
     server.run(&format!(
         "rm /mnt/backup/other; cd {BACKUPS}; lock=locks/$(echo dead | sha256sum | cut -c 1-64); echo dead >$lock; touch -d -1hour $lock

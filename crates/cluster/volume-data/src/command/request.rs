@@ -7,9 +7,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::errors::is_conflict;
 use api_client::{Api, Context};
 use api_machinery::terminal::escape;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec};
+use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, PersistentVolumeClaimSpec};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use kube::api::{DeleteParams, PostParams, Preconditions};
+use pod_rules::node_status::is_ready;
 use pod_rules::volume_status::{self, Action, Outcome, REQUEST, Request, Status, restored_volume_name};
 use pod_rules::volumes::{self, annotation};
 use serde_json::json;
@@ -151,15 +152,24 @@ impl<'a> Requester<'a> {
 
         let name = new.name.as_deref().unwrap_or(source);
         request.from = Some(source.to_owned());
-        if request.to.is_none() {
-            request.to = original
-                .as_ref()
-                .and_then(volume_status::status)
-                .map(|status| status.node)
-                .filter(|node| !node.is_empty());
+        if let (None, Some(original)) = (&request.to, &original) {
+            request.to = self.usable_node_of(original).await?;
         }
         let claim = self.plan_claim(name, original.as_ref(), &new, &request)?;
         self.create(name, &claim, &request).await
+    }
+
+    /// A new PVC goes beside its original, so that one pod can have both. If that node is down, the server chooses.
+    async fn usable_node_of(&self, original: &PersistentVolumeClaim) -> Result<Option<String>> {
+        let name = volume_status::status(original).map(|status| status.node);
+        let Some(name) = name.filter(|name| !name.is_empty()) else { return Ok(None) };
+
+        match Api::<Node>::all(self.context.client.clone()).get_opt(&name).await {
+            Ok(node) => Ok(node.is_some_and(|node| is_ready(&node)).then_some(name)),
+            // The server then tells a user of one namespace.
+            Err(kube::Error::Api(refusal)) if refusal.code == 403 => Ok(Some(name)),
+            Err(error) => Err(error).with_context(|| format!("cannot read node {}", escape(&name))),
+        }
     }
 
     /// Creates a PVC that has this request, and deletes it again if that fails.

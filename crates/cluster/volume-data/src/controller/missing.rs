@@ -11,12 +11,13 @@ use kubelet::volume_sessions::recorded_birth;
 use pod_rules::local_path::TRACKED_BY;
 use pod_rules::status::is_terminal;
 use pod_rules::volume_data::{INITIALIZED, Loss, condition, reported_loss};
+use pod_rules::volume_record::Place;
 use pod_rules::volume_status::Request;
 use pod_rules::volumes::{annotation, pvcs_of};
 use tokio::time::Instant;
 
 use super::job::{Job, Objects};
-use super::session::ConnectionLost;
+use super::session::{ConnectionLost, Session};
 use crate::protocol::Step;
 use crate::repository::{Entry, NotCreated, Purpose};
 
@@ -35,6 +36,11 @@ enum Finding {
     NodeNotReady,
 }
 
+/// In a rehearsal, a Node's address may still be that of the original's, which reads another PV.
+#[derive(Debug, thiserror::Error)]
+#[error("the machine at the address of node {0} is in another cluster")]
+struct OtherCluster(String);
+
 /// For 0.5: its agents cannot be asked, and report a loss only once a pod has met it.
 fn finding_of_earlier_release(node: &Node, claim: &PersistentVolumeClaim) -> Option<Result<Finding>> {
     let version = &node.status.as_ref()?.node_info.as_ref()?.kubelet_version;
@@ -48,6 +54,16 @@ fn finding_of_earlier_release(node: &Node, claim: &PersistentVolumeClaim) -> Opt
             "its node runs Skiff 0.5, which cannot tell whether it has the data; upgrade it"
         )),
     })
+}
+
+/// Stored data: for a PVC that 0.5 has set up, only a pod's start tells an empty copy from the volume's own directory.
+fn finding_in_place(claim: &PersistentVolumeClaim, is_birth_known: bool) -> Result<Finding> {
+    let lacks_files = reported_loss(claim).is_some_and(|report| report.loss == Loss::FilesMissing);
+    ensure!(
+        is_birth_known || !lacks_files,
+        "its directory exists, but lacked its files when a pod last tried it; to replace it, restore this volume by its name"
+    );
+    Ok(Finding::Present)
 }
 
 fn is_running(pod: &Pod) -> bool {
@@ -82,7 +98,7 @@ impl Job {
     /// Returns the outcome's message, if the volume was restored.
     pub async fn restore_if_missing(&self, objects: &Objects, request: &Request) -> Result<Option<String>> {
         let node = &objects.place.node;
-        let finding = self.unless_stopped(self.find_data(objects).boxed()).await?;
+        let finding = self.unless_stopped(self.find_data(&objects.claim, &objects.place).boxed()).await?;
         if finding == Finding::Present {
             return self
                 .record_success(&request.id, &format!("has its data on node {node}"))
@@ -127,36 +143,41 @@ impl Job {
         self.relocate(&objects, &request).boxed().await.map(Some)
     }
 
-    async fn find_data(&self, objects: &Objects) -> Result<Finding> {
-        let Objects { claim, place, .. } = objects;
+    /// Fails if the data is there again. A restore can take hours and outlast a reboot, in which a disk or a node may return with
+    /// newer data than the backup. `session` is with the node of `target`.
+    pub async fn confirm_missing(
+        &self,
+        objects: &Objects,
+        target: &Place,
+        session: &mut Session,
+    ) -> Result<()> {
+        let place = &objects.place;
+        let claim = self.read_claim(&objects.volume).await?.context("the PVC does not exist")?;
+        let finding = if target.node == place.node {
+            // A second session would wait for this one.
+            self.inspect(&claim, place, session).await?
+        } else {
+            self.find_data(&claim, place).await?
+        };
+
+        ensure!(
+            finding != Finding::Present,
+            "its data is back on node {}, so the backup was not used",
+            place.node
+        );
+        Ok(())
+    }
+
+    async fn find_data(&self, claim: &PersistentVolumeClaim, place: &Place) -> Result<Finding> {
         self.slot.set_step("asking its node for the data");
 
         let deadline = Instant::now() + NODE_TIMEOUT;
-        while let Ok(node) = self.environment.ready_node(&place.node) {
+        while self.environment.is_node_ready(&place.node) {
             let failure = match self.open_session(&place.node, "").await {
-                Ok(mut session) => {
-                    if let Some(finding) = finding_of_earlier_release(&node, claim) {
-                        return finding;
-                    }
-
-                    session.born = recorded_birth(claim, &place.node, Path::new(&place.path));
-                    match session.call(Step::Inspect).await {
-                        Err(error) if error.is::<ConnectionLost>() => error,
-                        Err(error) => return Err(error),
-                        // In a rehearsal, the Node's address may still be that of the original's, which reads another PV.
-                        Ok(reply)
-                            if reply.revision != self.read().await?.object().metadata.resource_version =>
-                        {
-                            anyhow::anyhow!(
-                                "the machine at the address of node {} is in another cluster",
-                                place.node
-                            )
-                        }
-                        Ok(reply) => {
-                            return Ok(if reply.is_missing { Finding::Missing } else { Finding::Present });
-                        }
-                    }
-                }
+                Ok(mut session) => match self.inspect(claim, place, &mut session).await {
+                    Err(error) if error.is::<ConnectionLost>() || error.is::<OtherCluster>() => error,
+                    finding => return finding,
+                },
                 Err(error) => error,
             };
 
@@ -164,6 +185,26 @@ impl Job {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(Finding::NodeNotReady)
+    }
+
+    async fn inspect(
+        &self,
+        claim: &PersistentVolumeClaim,
+        place: &Place,
+        session: &mut Session,
+    ) -> Result<Finding> {
+        let node = self.environment.node(&place.node);
+        if let Some(finding) = node.and_then(|node| finding_of_earlier_release(&node, claim)) {
+            return finding;
+        }
+
+        let born = recorded_birth(claim, &place.node, Path::new(&place.path));
+        session.born = born;
+        let reply = session.call(Step::Inspect).await?;
+        if reply.revision != self.read().await?.object().metadata.resource_version {
+            return Err(OtherCluster(place.node.clone()).into());
+        }
+        if reply.is_missing { Ok(Finding::Missing) } else { finding_in_place(claim, born.is_some()) }
     }
 
     /// The oldest first.
@@ -192,5 +233,26 @@ impl Job {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pod_rules::volume_data::DATA_MISSING;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_only_pods_can_judge_is_not_called_complete_against_their_report() {
+        let report = json!({
+            "type": DATA_MISSING, "status": "True", "reason": Loss::FilesMissing.reason(), "message": "has no files",
+            "lastTransitionTime": "2026-01-01T00:00:00Z",
+        });
+        let claim = serde_json::from_value(json!({"status": {"conditions": [report]}})).expect("a PVC");
+
+        finding_in_place(&claim, false).expect_err("its pods wait");
+        assert_eq!(finding_in_place(&claim, true).expect("an outdated report"), Finding::Present);
+        assert_eq!(finding_in_place(&Default::default(), false).expect("no report"), Finding::Present);
     }
 }

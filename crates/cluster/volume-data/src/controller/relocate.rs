@@ -166,7 +166,10 @@ impl Job {
         request: &Request,
     ) -> Result<(Vec<Prepared>, Option<Instant>)> {
         let Leg { objects, operation, target, .. } = legs[0];
-        let (session, summary) = self.fill_from_backup(objects, request, operation, target).await?;
+        let (mut session, summary) = self.fill_from_backup(objects, request, operation, target).await?;
+        if request.if_missing {
+            self.confirm_missing(objects, target, &mut session).boxed().await?;
+        }
 
         let (forecast, stopped) = self.hold(legs, route).await?;
         self.confirm(&forecast, route, stopped).await?;

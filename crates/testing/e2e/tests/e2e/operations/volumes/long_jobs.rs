@@ -7,7 +7,7 @@ use crate::setup::tutorial::assert_shows;
 
 impl Host<'_> {
     /// Has restic run these lines first, in the machine's working directory.
-    fn wrap_restic(&self, lines: &str) {
+    pub(super) fn wrap_restic(&self, lines: &str) {
         self.run(&format!(
             "cp /usr/bin/restic real-restic
              (echo '#!/bin/sh'; echo \"here=$PWD\"; cat <<'END'\n{lines}\nexec $here/real-restic \"$@\"\nEND\n) >wrapper
@@ -16,7 +16,7 @@ impl Host<'_> {
     }
 
     /// Its output goes to `said`.
-    fn start_volume_command(&self, arguments: &str) {
+    pub(super) fn start_volume_command(&self, arguments: &str) {
         self.run(&format!(
             "rm -f said; setsid --fork skiff volume {arguments} -n shop >said 2>&1 </dev/null"
         ));

@@ -203,6 +203,7 @@ fn a_site_is_rehearsed_and_recovered_with_its_settings_and_only_missing_volumes(
     ] {
         assert_shows(&said, line);
     }
+    assert_shows(&server.volume("restore far --as look"), "restored backup…on node server-1");
     server.wait_for_rows("pod/bare", "db");
     assert_eq!(server.run("cat /var/lib/skiff/storage/*_idle/table"), "rows of idle");
     until(60, "the recovered server announces the address", || is_pool_announced(&network));
@@ -214,6 +215,33 @@ fn a_site_is_rehearsed_and_recovered_with_its_settings_and_only_missing_volumes(
     follow(&hosts, PAGE, "Nodes that come back");
     server.wait_for_rows("deployment/far", "far");
     assert_eq!(server.run(&format!("cat {DIRECTORY}/table")), "newer rows of db");
+}
+
+#[test]
+fn data_that_returns_during_a_restore_of_missing_volumes_stays() {
+    let network = network("volume-returns");
+    let server = Host::start(&network, SERVER.0, SERVER.1);
+    server.equip(&["busybox"]);
+    server.wrap_restic(
+        "case $2 in restore) touch $here/began; until [ -e $here/back ]; do sleep 0.1; done ;; esac",
+    );
+    server.install_server(REPOSITORY);
+    server.start_on(&server, "db");
+    server.volume("backup db");
+
+    let directory = server.run(&format!("echo {DIRECTORY}"));
+    server.run(&format!(
+        "skiff kubectl delete deployment db -n shop --cascade=foreground
+         echo newer rows >{directory}/table; mv {directory} /var/lib/skiff/aside"
+    ));
+    server.start_volume_command("restore --all");
+    server.wait_for("ls", "began");
+    server.run(&format!("mv /var/lib/skiff/aside {directory}; touch back"));
+
+    server.wait_for("cat said", "shop/db: FAILED: its data is back on node server-1");
+    assert_eq!(server.run(&format!("cat {directory}/table")), "newer rows");
+    assert_eq!(server.volume("restore --all"), "shop/db: has its data on node server-1");
+    server.wait_for_directories("shop_db");
 }
 
 #[test]

@@ -217,8 +217,12 @@ impl SnapshotFlags {
         values.extend(
             names.into_iter().filter(|name| storage.is_given(name)).map(|name| (name, storage.value(name))),
         );
-        let of_store = self.given.0.iter().filter(|name| name.starts_with("datastore-"));
-        values.extend(of_store.map(|name| (name.as_str(), self.datastore.value(name))));
+        // Also those of config.yaml, which the restore has used and may be about to replace.
+        let definitions = DatastoreFlags::augment_args(clap::Command::new("flags"));
+        let of_store = definitions.get_arguments().filter_map(Arg::get_long);
+        let of_store =
+            of_store.filter(|name| name.starts_with("datastore-") && self.datastore.is_given(name));
+        values.extend(of_store.map(|name| (name, self.datastore.value(name))));
         if self.given.0.contains("node-name") {
             values.insert("node-name", Some(&installation.node));
         }

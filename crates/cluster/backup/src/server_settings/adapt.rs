@@ -70,10 +70,14 @@ pub(super) fn adapt(carried: &FlagValues, target: &Target<'_>) -> Adapted {
     adapted.adapt_to_machine(target);
     adapted.apply_given(target);
     if target.is_rehearsal {
-        adapted.protect_original(target);
+        adapted.protect_original(carried, target);
     }
     adapted.yield_to_own(target);
     adapted.note_dependencies();
+    if carried.is_empty() && adapted.flags.contains_key("disable-announcer") {
+        let note = "set disable-announcer, since the original may have had load-balancer-pool; remove it to give this one a pool";
+        adapted.notes.push(note.to_owned());
+    }
     adapted
 }
 
@@ -168,9 +172,10 @@ impl Adapted {
         self.flags.extend(target.given.clone());
     }
 
-    fn protect_original(&mut self, target: &Target<'_>) {
-        // The restored Services have their addresses already, which a node announces without any pool.
-        if [POOL, CLOUD].iter().any(|name| self.flags.contains_key(*name)) {
+    fn protect_original(&mut self, carried: &FlagValues, target: &Target<'_>) {
+        // The restored Services have their addresses already, which a node announces without any pool. A snapshot without settings
+        // does not tell whether there was one.
+        if carried.is_empty() || [POOL, CLOUD].iter().any(|name| carried.contains_key(*name)) {
             self.flags.insert("disable-announcer".to_owned(), switch(true));
         }
 

@@ -39,7 +39,9 @@ const NOT_READ: [&str; 14] = [
 /// Those that may name a directory of configuration files.
 const DIRECTORIES: [&str; 2] = ["config-dir", "image-credential-provider-config"];
 /// What a machine generates.
-const GENERATED: [&str; 6] = ["/dev", "/proc", "/run", "/sys", "/var/run", "/etc/skiff/skiff.yaml"];
+const GENERATED: [&str; 4] = ["/dev", "/proc", "/sys", "/etc/skiff/skiff.yaml"];
+/// Most of what is here is generated too, but systemd and secret managers also put keys here.
+const VOLATILE: [&str; 2] = ["/run", "/var/run"];
 
 impl RunningSettings {
     /// Those of this process, which is a server with these flags.
@@ -81,13 +83,37 @@ impl RunningSettings {
 struct Visit {
     path: String,
     may_be_directory: bool,
+    /// Whether a flag names it, so that the server would not start without it.
+    is_needed: bool,
+}
+
+/// The paths that are not read, with all below them.
+struct Exclusions {
+    always: Vec<PathBuf>,
+    /// A file below these is read if it is needed.
+    unless_needed: Vec<PathBuf>,
+}
+
+impl Exclusions {
+    fn cover(&self, path: &Path, is_needed: bool) -> bool {
+        let is_below = |paths: &[PathBuf]| paths.iter().any(|other| path.starts_with(other));
+        let is_excluded = if is_needed {
+            self.unless_needed.iter().any(|other| other == path)
+        } else {
+            is_below(&self.unless_needed)
+        };
+        is_excluded || is_below(&self.always) || is_config_file(path)
+    }
 }
 
 /// The paths to start from, and those to stay away from.
-fn named_paths(flags: &FlagValues, data_dir: &Path) -> (VecDeque<Visit>, Vec<PathBuf>) {
+fn named_paths(flags: &FlagValues, data_dir: &Path) -> (VecDeque<Visit>, Exclusions) {
     let mut visits = VecDeque::new();
-    let mut skipped = Vec::from(GENERATED.map(PathBuf::from));
-    skipped.extend(["server/tls", "server/cred"].map(|keys| data_dir.join(keys)));
+    let mut exclusions = Exclusions {
+        always: Vec::from(GENERATED.map(PathBuf::from)),
+        unless_needed: Vec::from(VOLATILE.map(PathBuf::from)),
+    };
+    exclusions.always.extend(["server/tls", "server/cred"].map(|keys| data_dir.join(keys)));
 
     for (flag, values) in flags {
         for value in values {
@@ -101,30 +127,31 @@ fn named_paths(flags: &FlagValues, data_dir: &Path) -> (VecDeque<Visit>, Vec<Pat
                 visits.push_back(Visit {
                     path: path.to_owned(),
                     may_be_directory: DIRECTORIES.contains(&name),
+                    // One in /run has the old machine's name servers.
+                    is_needed: name != "resolv-conf",
                 });
             } else if !["cgroup-root", "data-dir"].contains(&name) {
-                skipped.push(path.into());
+                exclusions.unless_needed.push(path.into());
             }
         }
     }
 
     // Last, so that the limits do not cost a file that a flag needs.
-    visits.push_back(Visit { path: CONFIG_DIRECTORY.to_owned(), may_be_directory: true });
-    (visits, skipped)
+    visits.push_back(Visit { path: CONFIG_DIRECTORY.to_owned(), may_be_directory: true, is_needed: false });
+    (visits, exclusions)
 }
 
 impl ServerSettings {
     /// Adds the files that the flags name, those in /etc/skiff, and those that these name, such as a registry's CA.
     fn add_files(&mut self, flags: &FlagValues, data_dir: &Path) {
-        let (mut visits, skipped) = named_paths(flags, data_dir);
+        let (mut visits, exclusions) = named_paths(flags, data_dir);
         let mut seen = BTreeSet::new();
         let mut total_bytes = 0;
 
-        while let Some(Visit { path: name, may_be_directory }) = visits.pop_front() {
+        while let Some(Visit { path: name, may_be_directory, is_needed }) = visits.pop_front() {
             let name = name.trim_end_matches('/').to_owned();
             let path = Path::new(&name);
-            let is_skipped = is_config_file(path) || skipped.iter().any(|skipped| path.starts_with(skipped));
-            if is_skipped
+            if exclusions.cover(path, is_needed)
                 || !is_plain_path(&name)
                 || seen.len() >= MAX_VISITS
                 || !seen.insert((name.clone(), may_be_directory))
@@ -136,9 +163,11 @@ impl ServerSettings {
                 match list_file_names(path) {
                     Ok(entries) => {
                         let visible = entries.iter().filter(|entry| !entry.starts_with('.'));
-                        visits.extend(
-                            visible.map(|entry| Visit { path: format!("{name}/{entry}"), may_be_directory }),
-                        );
+                        visits.extend(visible.map(|entry| Visit {
+                            path: format!("{name}/{entry}"),
+                            may_be_directory,
+                            is_needed,
+                        }));
                     }
                     Err(_) => self.left_out.push(name),
                 }
@@ -155,9 +184,11 @@ impl ServerSettings {
                 self.left_out.push(name);
                 continue;
             };
-            visits.extend(
-                paths_in_file(&text).map(|path| Visit { path: path.to_owned(), may_be_directory: false }),
-            );
+            visits.extend(paths_in_file(&text).map(|path| Visit {
+                path: path.to_owned(),
+                may_be_directory: false,
+                is_needed: false,
+            }));
             total_bytes += bytes;
             self.files.insert(name, text);
         }

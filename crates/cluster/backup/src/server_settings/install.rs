@@ -83,9 +83,11 @@ impl Destination {
         let places = [&self.config, &drop_in];
 
         let of_rehearsal = places.into_iter().find(|path| starts_with(path, REHEARSAL_HEADING));
-        let replaced = of_rehearsal.filter(|_| !recovery.is_rehearsal);
-        let earlier = places.into_iter().find(|path| starts_with(path, HEADING)).or(of_rehearsal);
-        let path = match (replaced, earlier) {
+        let of_take_over = places.into_iter().find(|path| starts_with(path, HEADING));
+        // What a take-over has left on a machine that is a spare by now would give a rehearsal the original's addresses.
+        let replaced =
+            if recovery.is_rehearsal { of_take_over.filter(|_| !recovery.is_in_place) } else { of_rehearsal };
+        let path = match (replaced, of_take_over.or(of_rehearsal)) {
             (Some(path), _) => path,
             _ if recovery.is_in_place => return Ok(None),
             (None, Some(path)) => {
@@ -106,9 +108,10 @@ impl Destination {
         notes.extend(self.add_variables(&recovery.carried.variables)?);
 
         if replaced.is_some() {
-            let kept = path.with_added_extension("rehearsal");
+            let earlier = if recovery.is_rehearsal { "take-over" } else { "rehearsal" };
+            let kept = path.with_added_extension(earlier);
             write_private(&kept, &read_limited(path, MAX_BYTES as u64)?)?;
-            notes.push(format!("the rehearsal's settings are in {}", kept.display()));
+            notes.push(format!("the settings of the earlier {earlier} are in {}", kept.display()));
         }
         if !adapted.flags.is_empty() || replaced.is_some() {
             anyhow::ensure!(replaced.is_some() || path.lstat().is_err(), "{} is in the way", path.display());
@@ -117,6 +120,9 @@ impl Destination {
             notes.push(format!("wrote {} with {}", path.display(), names.join(", ")));
         }
 
+        if !self.has_default_config() {
+            notes.push(format!("the server needs --config {}", self.config.display()));
+        }
         notes.append(&mut adapted.notes);
         Ok(Some(notes))
     }

@@ -60,6 +60,8 @@ fn a_rehearsal_gets_nothing_that_reaches_the_original() {
     assert_eq!(rehearsal.flags, flags("disable-announcer=true etcd-s3=false etcd-s3-bucket=b"));
     assert_eq!(adapted(&carried, "", "", false).flags, flags(&format!("{harmful} etcd-s3-bucket=b")));
 
+    assert_eq!(adapted("", "", "", true).flags, flags("disable-announcer=true"), "a snapshot from 0.5");
+
     let audit = "kube-apiserver-arg=v=1 kube-apiserver-arg=audit-policy-file=/p kube-apiserver-arg=audit-webhook-config-file=/w";
     assert_eq!(adapted(audit, "", "", true).flags, flags("kube-apiserver-arg=v=1"));
 
@@ -128,6 +130,25 @@ fn only_a_sealed_snapshot_has_files_and_credentials_and_none_has_the_passphrase(
 }
 
 #[test]
+fn a_file_that_a_flag_needs_is_carried_even_from_a_directory_that_is_not_read() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let disk = directory.path().display();
+    for name in ["keys", "other", "passphrase"] {
+        std::fs::write(directory.path().join(name), format!("see {disk}/other")).expect("written");
+    }
+
+    let words = format!(
+        "default-local-storage-path={disk} kube-apiserver-arg=encryption-provider-config={disk}/keys \
+         {PASSPHRASE_FILE}={disk}/passphrase private-registry={disk}/passphrase"
+    );
+    let captured = RunningSettings::of_this_process(flags(&words)).capture(Path::new("/missing"), true);
+
+    let mut files = ServerSettings::decode(&captured.expect("captured")).expect("valid").files;
+    files.retain(|name, _| Path::new(name).starts_with(directory.path()));
+    assert_eq!(Vec::from_iter(files.into_keys()), [format!("{disk}/keys")]);
+}
+
+#[test]
 fn settings_that_could_write_elsewhere_are_refused() {
     let decode = |field: &str, value| {
         let mut settings: serde_json::Value = serde_json::from_slice(FIXTURE).expect("JSON");
@@ -145,7 +166,7 @@ fn settings_that_could_write_elsewhere_are_refused() {
 }
 
 #[tokio::test]
-async fn settings_of_format_1_are_written_privately_and_only_a_take_over_replaces_a_rehearsals() {
+async fn settings_of_format_1_are_written_privately_and_a_take_over_and_a_rehearsal_replace_each_others() {
     let test = || {
         let directory = tempfile::tempdir().expect("a directory");
         let config = directory.path().join("config.yaml");
@@ -198,7 +219,8 @@ async fn settings_of_format_1_are_written_privately_and_only_a_take_over_replace
         let real = restore(false, true);
         assert!(real.contains_key("load-balancer-pool") && !real.contains_key("disable-announcer"));
         assert_eq!(real[PASSPHRASE_FILE], rehearsal[PASSPHRASE_FILE]);
-        assert_eq!(restore(true, false), real);
+        assert_eq!((restore(true, true), restore(false, false)), (real.clone(), real));
+        assert_eq!(restore(true, false), rehearsal);
     };
     tokio::task::spawn_blocking(test).await.expect("passed");
 }

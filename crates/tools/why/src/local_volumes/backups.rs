@@ -171,12 +171,15 @@ pub fn offer(
     Some(Offer { what, restore: Some(restore), is_for_all })
 }
 
-/// Whether the volume's data is missing, and a restore without options could bring it back.
+/// Whether the volume's data is missing, and `restore --all` could bring it back.
 fn is_restored_with_all(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = status_or_unlisted(claim) else { return false };
     let is_missing = reported_loss(claim).is_some_and(|report| report.loss != Loss::DiskNotMounted)
         || stranded::is_node_lost(snapshot, &status.node);
-    is_missing && matches!(Restorable::of(&status), Restorable::Latest(_) | Restorable::Unknown)
+    match Restorable::of(&status) {
+        Restorable::Latest(backup) => is_missing && !backup.is_of_earlier_volume,
+        restorable => is_missing && restorable == Restorable::Unknown,
+    }
 }
 
 /// Until the controller has reported on a local-path PVC, nothing says that it has no backup.

@@ -141,8 +141,8 @@ fn offer_restore(
     };
     match to {
         Some(_) if is_for_all => cause
-            .fix("Bring that node back. Only if it is lost, restore the backups, which lack later changes, of all volumes whose data is missing. Without -n, this covers all namespaces")
-            .command(Effect::MayFix, restore),
+            .fix("Bring that node back. Only if every node that is not ready is lost, restore the backups, which lack later changes, and delete those nodes' pods. Without -n, this covers all namespaces")
+            .command(Effect::MayFix, restore.flag("--lost-nodes")),
         Some(_) => cause
             .fix("Bring that node back. Only if it is lost, restore the backup, which lacks later changes.")
             .command(Effect::MayFix, restore),

@@ -394,6 +394,12 @@ async fn a_volume_of_a_lost_node_is_restored_if_it_has_a_backup() {
             assert!(text.contains("it has no backup") && !text.contains("skiff volume"), "{text}");
             assert_eq!(text.contains("delete the PVC"), state == "no longer exists", "{text}");
         }
+
+        let videos = photos(backed_up()).map(|object| {
+            serde_json::from_str::<Value>(&object.to_string().replace("photos", "videos")).expect("JSON")
+        });
+        let both = api(photos(backed_up()), &[&objects[..], &videos[..]].concat());
+        assert_says(&why(&both, "shop", "pvc/photos").await, &["restore --all", " --lost-nodes"]);
     }
 }
 

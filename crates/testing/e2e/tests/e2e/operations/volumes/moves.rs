@@ -342,7 +342,7 @@ fn a_team_restores_its_own_volumes_and_reaches_no_others() {
     assert_refused(
         "shop",
         "volume restore db -n shop --as second --backup ffff",
-        "PVC db has no backup ffff; its newest are",
+        "PVC db has no backup ffff, but",
     );
     server.wait_for("skiff kubectl get pvc second -n shop", "NotFound");
 

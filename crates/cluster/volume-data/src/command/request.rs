@@ -275,9 +275,11 @@ impl<'a> Requester<'a> {
             message: message.to_owned(),
         };
         let mut shown = String::new();
-        let (mut last_read, mut last_active) = (Instant::now(), Instant::now());
+        let began = Instant::now();
+        let (mut last_read, mut last_active) = (began, began);
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // A short job is not made to seem longer.
+            tokio::time::sleep((began.elapsed() / 50).clamp(POLL_INTERVAL / 10, POLL_INTERVAL)).await;
             let claim = match self.claims.get_opt(name).await {
                 Ok(claim) => claim.with_context(|| format!("PVC {name} was deleted"))?,
                 Err(_) if last_read.elapsed() < OUTAGE_TIMEOUT => {

@@ -102,7 +102,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("history", &["api-machinery", "apiserver", "store"]),
+    ("history", &["api-client", "api-machinery", "apiserver", "store"]),
     ("host", &[]),
     ("file-tree", &["host"]),
     ("supervisor", &["host"]),

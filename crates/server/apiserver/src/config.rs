@@ -15,7 +15,7 @@ use crate::cluster_upgrade::UpgradeHandler;
 use crate::computed::Explain;
 use crate::dump::DumpSource;
 use crate::egress::Mode;
-use crate::history::History;
+use crate::history::{History, HistoryPeers};
 use crate::join::JoinHandler;
 
 /// Settings of the API server.
@@ -85,6 +85,8 @@ pub struct Config {
     pub explain: Option<Arc<dyn Explain>>,
     /// Records changes for `skiff history`.
     pub history: Option<Arc<dyn History>>,
+    /// Reaches the histories of the other servers.
+    pub history_peers: Option<Arc<dyn HistoryPeers>>,
     /// The audit policy and its backends.
     pub audit: Option<audit::AuditConfig>,
     /// The sampling rate and the collector of traces.
@@ -173,6 +175,7 @@ impl Default for Config {
             proxy_client: None,
             explain: None,
             history: None,
+            history_peers: None,
             audit: None,
             tracing: None,
             dump: None,

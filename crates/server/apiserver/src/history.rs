@@ -1,6 +1,7 @@
 //! The hook through which the embedding program keeps the history of objects, for `skiff history`.
 
 use std::fmt::Debug;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use api_machinery::status::ApiError;
@@ -14,6 +15,9 @@ pub(crate) const QUEUE_CAPACITY: usize = 64;
 
 /// A DELETE of this path, followed by that of an object, erases the object's changes.
 pub(crate) const FORGET_PATH: &str = "/v1-skiff/history";
+
+/// With this parameter, a request for a history is not passed on to the other servers.
+pub(crate) const THIS_SERVER: &str = "thisServer";
 
 /// A committed write. Objects are in stored form.
 #[derive(Clone, Debug)]
@@ -111,4 +115,25 @@ pub trait History: Debug + Send + Sync {
 
     /// Durably erases the changes of the object with this key in the store, and returns their number.
     fn forget(&self, key: String) -> BoxFuture<'_, Result<usize, ApiError>>;
+}
+
+/// A user's request for a history, as the other servers get it.
+#[derive(Debug)]
+pub struct PeerRequest {
+    /// It impersonates the user.
+    pub request: http::Request<Vec<u8>>,
+    /// The addresses of the servers that have a Lease.
+    pub leased: Vec<SocketAddr>,
+}
+
+/// The histories of the other servers of a shared store.
+pub trait HistoryPeers: Debug + Send + Sync {
+    /// Keeps this server known to the others until the future is dropped.
+    fn run(self: Arc<Self>) -> BoxFuture<'static, ()>;
+
+    /// Adds their changes to this server's response. Like [`History::read`], it must run once at a time.
+    fn read(&self, request: PeerRequest, own: Bytes) -> BoxFuture<'_, Result<Bytes, ApiError>>;
+
+    /// Has all of them erase an object's changes, and adds their number to this server's.
+    fn forget(&self, request: PeerRequest, own: u64) -> BoxFuture<'_, Result<u64, ApiError>>;
 }

@@ -121,6 +121,9 @@ impl ApiServer {
         if let Some(history) = registry.history.clone() {
             lifecycle.spawn_until_shutdown(history.run(backend.store.clone()));
         }
+        if let Some(peers) = registry.history_peers.clone() {
+            lifecycle.spawn_until_shutdown(peers.run());
+        }
 
         let client = self.client(loopback::identity());
         let context = ControllerContext {
@@ -309,6 +312,8 @@ fn build_registry(
         memory,
         history: config.history.clone(),
         history_turns: FairTurns::new("queries of the history", crate::history::QUEUE_CAPACITY),
+        history_peers: config.history_peers.clone(),
+        peer_history_turns: FairTurns::new("queries of the history", crate::history::QUEUE_CAPACITY),
         min_watch_seconds: config.min_watch_seconds,
         allows_stale_reads: config.stale_reads_without_quorum,
         last_failure: Default::default(),

@@ -8,9 +8,11 @@ use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::duration::parse_setting;
 use api_machinery::quantity::Quantity;
-use apiserver::history::History;
+use apiserver::history::{History, HistoryPeers};
 use clap::Args;
+use store::Store;
 
+use crate::peers::{OwnServer, Peers};
 use crate::recorder::Recorder;
 use crate::segments::Limits;
 
@@ -32,12 +34,18 @@ pub struct HistoryFlags {
 impl HistoryFlags {
     /// The recorder for a server, unless the history is off. No file is touched until it runs.
     pub fn recorder(&self, data_dir: &Path, is_shared: bool) -> Option<Arc<dyn History>> {
-        if self.history_max_age.is_zero() {
-            return None;
-        }
-        let max_age_seconds = i64::try_from(self.history_max_age.as_secs().max(1)).unwrap_or(i64::MAX);
-        let limits = Limits { max_age_seconds, max_bytes: self.history_max_size };
+        let limits = Limits { max_age_seconds: self.max_age_seconds()?, max_bytes: self.history_max_size };
         Some(Arc::new(Recorder::new(data_dir.join(DIRECTORY), limits, is_shared, Clock::system())))
+    }
+
+    /// The way to the other servers of a shared store, unless the history is off.
+    pub fn peers(&self, own: OwnServer, store: Arc<dyn Store>) -> Option<Arc<dyn HistoryPeers>> {
+        Some(Arc::new(Peers::new(own, store, self.max_age_seconds()?, Clock::system())))
+    }
+
+    fn max_age_seconds(&self) -> Option<i64> {
+        let seconds = i64::try_from(self.history_max_age.as_secs().max(1)).unwrap_or(i64::MAX);
+        (!self.history_max_age.is_zero()).then_some(seconds)
     }
 }
 

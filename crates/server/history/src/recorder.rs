@@ -23,6 +23,7 @@ use store::{DataKey, Store};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
 
+use crate::pages::{PAGE_BYTES, PAGE_CHANGES};
 use crate::segments::{self, Limits, SegmentWriter};
 use crate::{erase, record};
 
@@ -37,9 +38,6 @@ const KEY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// The limit on a file that is read; those that were written here are much smaller.
 const MAX_FILE_BYTES: u64 = 32 << 20;
-/// A response ends after so many changes or bytes.
-const PAGE_CHANGES: usize = 100;
-const PAGE_BYTES: usize = 2 << 20;
 
 /// The history of one server.
 pub struct Recorder {

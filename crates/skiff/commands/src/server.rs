@@ -17,7 +17,7 @@ use backup::RepositorySnapshots;
 use cloud::bare_metal::BareMetal;
 use cloud::service_lb;
 use controllers::certificates::ApiServers;
-use data_dir::layout::{CA, SERVICE_ACCOUNT_KEY};
+use data_dir::layout::{ADMIN_KUBECONFIG, CA, SERVICE_ACCOUNT_KEY};
 use data_dir::lock::RoleLock;
 use datastore::Datastore;
 use jiff::SignedDuration;
@@ -517,6 +517,14 @@ impl ServerConfig {
         config.cluster_upgrade = Some(crate::upgrade::handler(flags, &config, datastore)?);
         config.access = Some(crate::users::access_config(flags, &certificates.pki)?);
         config.explain = Some(Arc::new(Explainer));
+        if datastore.is_shared() {
+            let own = history::OwnServer {
+                name: self.names.node_name.clone(),
+                address: (config.advertise_address, config.port).into(),
+                kubeconfig: self.data_dir.join(ADMIN_KUBECONFIG),
+            };
+            config.history_peers = flags.history.peers(own, datastore.store());
+        }
         let mut memory = host::memory::limit();
         if flags.datastore.origin == datastore::Origin::Managed {
             memory -= managed_etcd::memory::etcd_share(memory);

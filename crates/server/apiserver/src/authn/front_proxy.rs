@@ -149,22 +149,40 @@ fn extra_key<'a>(header: &'a HeaderName, prefixes: &[String]) -> Option<&'a str>
 
 /// Writes the user into front proxy headers. Fails if a value is not valid in a header.
 pub fn set_user_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
+    write_user([USER, UID, GROUP, EXTRA], user, headers)
+}
+
+/// Likewise, for a request that impersonates the user.
+pub fn set_impersonation_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
+    write_user(
+        ["impersonate-user", "impersonate-uid", "impersonate-group", "impersonate-extra-"],
+        user,
+        headers,
+    )
+}
+
+fn write_user(names: [&str; 4], user: &UserInfo, headers: &mut HeaderMap) -> Result<(), ApiError> {
+    let [user_header, uid_header, group_header, extra_prefix] = names;
     let mut put = |name: &str, value: &str| {
         let bad = || ApiError::internal(format_args!("{name}: {value:?} is not a valid header value"));
+        // The receiver would trim it, and so take one name for another.
+        if value.trim_ascii() != value {
+            return Err(bad());
+        }
         let name: HeaderName = name.parse().map_err(|_| bad())?;
         headers.append(name, http::HeaderValue::from_bytes(value.as_bytes()).map_err(|_| bad())?);
         Ok::<(), ApiError>(())
     };
 
-    put(USER, &user.name)?;
+    put(user_header, &user.name)?;
     if !user.uid.is_empty() {
-        put(UID, &user.uid)?;
+        put(uid_header, &user.uid)?;
     }
     for group in &user.groups {
-        put(GROUP, group)?;
+        put(group_header, group)?;
     }
     for (key, values) in &user.extra {
-        let name = format!("{EXTRA}{}", utf8_percent_encode(&key.to_ascii_lowercase(), KEY));
+        let name = format!("{extra_prefix}{}", utf8_percent_encode(&key.to_ascii_lowercase(), KEY));
         for value in values {
             put(&name, value)?;
         }
@@ -202,6 +220,9 @@ mod tests {
         let understood = authenticate(&proxy("front", &["front"]), &headers, now()).expect("allowed");
         assert_eq!(understood, Some(ann));
         assert!(set_user_headers(&UserInfo::new("a\nb", &[]), &mut headers).is_err());
+        assert!(
+            set_impersonation_headers(&UserInfo::new("ann", &[" system:masters"]), &mut headers).is_err()
+        );
     }
 
     #[test]

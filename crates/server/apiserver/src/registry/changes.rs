@@ -16,17 +16,18 @@ use super::context::Registry;
 use super::equality::is_equal_except;
 use super::past_access::RbacEvidence;
 use super::reply::Reply;
-use crate::authn::UNAUTHENTICATED;
+use crate::authn::{UNAUTHENTICATED, front_proxy};
 use crate::authz::node::NODES_GROUP;
 use crate::authz::rbac;
-use crate::call::ResourceCall;
+use crate::call::{Call, ResourceCall};
 use crate::history::{
-    CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, PastAccess, Visibility,
+    CurrentNamespace, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess,
+    PeerRequest, THIS_SERVER, Visibility,
 };
 use crate::storage::store_error;
 use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
 use crate::watch::CachedObject;
-use crate::{limits, storage_keys};
+use crate::{limits, server_leases, storage_keys};
 
 /// Resources that change all the time by design.
 const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
@@ -155,14 +156,47 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
         is_confidential: (group, plural) == ("", "secrets")
             || registry.backend.store.is_encrypted(&call.store_key()),
     };
-    registry.history_turns.run(&call.user, history.read(query)).await.map(Reply::json)
+    let own = registry.history_turns.run(&call.user, history.read(query));
+    let Some((peers, request)) = request_for_peers(registry, call).await? else {
+        return own.await.map(Reply::json);
+    };
+
+    let all = Box::pin(async move { peers.read(request, own.await?).await });
+    registry.peer_history_turns.run(&call.user, all).await.map(Reply::json)
 }
 
 /// Erases the changes of the object with this key in the store, and returns their number.
-pub async fn forget(registry: &Registry, user: &UserInfo, key: String) -> Result<usize, ApiError> {
-    let erased = require_history(registry)?.forget(key.clone()).await?;
-    tracing::info!(user = ?user.name, ?key, erased, "erased the history of an object");
-    Ok(erased)
+pub async fn forget(registry: &Registry, call: &Call, key: String) -> Result<u64, ApiError> {
+    let erased = require_history(registry)?.forget(key.clone()).await? as u64;
+    tracing::info!(user = ?call.user.name, ?key, erased, "erased the history of an object");
+
+    match request_for_peers(registry, call).await? {
+        Some((peers, request)) => peers.forget(request, erased).await,
+        None => Ok(erased),
+    }
+}
+
+/// `None` if this server answers alone.
+async fn request_for_peers<'a>(
+    registry: &'a Registry,
+    call: &Call,
+) -> Result<Option<(&'a dyn HistoryPeers, PeerRequest)>, ApiError> {
+    let (Some(peers), Some(own)) = (&registry.history_peers, registry.access.shared_as()) else {
+        return Ok(None);
+    };
+    if call.query.flag(THIS_SERVER) {
+        return Ok(None);
+    }
+
+    // Of a repeated parameter, the first counts.
+    let target =
+        format!("{}?{THIS_SERVER}=true&{}", call.target.path(), call.target.query().unwrap_or_default());
+    let request = http::Request::builder().method(call.method.clone()).uri(target).body(Vec::new());
+    let mut request = request.map_err(|error| ApiError::bad_request(error.to_string()))?;
+    front_proxy::set_impersonation_headers(&call.user, request.headers_mut())?;
+
+    let leased = server_leases::announced(&*registry.cache, own.port()).await?;
+    Ok(Some((&**peers, PeerRequest { request, leased })))
 }
 
 fn require_history(registry: &Registry) -> Result<&Arc<dyn History>, ApiError> {

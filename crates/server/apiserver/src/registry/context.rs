@@ -16,7 +16,7 @@ use crate::admission_chain::AdmissionChain;
 use crate::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
-use crate::history::History;
+use crate::history::{History, HistoryPeers};
 use crate::memory::MemoryBudgets;
 use crate::storage::{StorageBackend, store_error};
 use crate::turns::FairTurns;
@@ -41,6 +41,9 @@ pub struct Registry {
     pub memory: Arc<MemoryBudgets>,
     pub history: Option<Arc<dyn History>>,
     pub history_turns: FairTurns,
+    pub history_peers: Option<Arc<dyn HistoryPeers>>,
+    /// Apart from `history_turns`, or two servers that ask each other would wait for each other.
+    pub peer_history_turns: FairTurns,
     /// A watch without `timeoutSeconds` lasts between this and twice as long.
     pub min_watch_seconds: u64,
     /// Whether administrators can ask for the last known state while the store has no quorum.

@@ -273,7 +273,7 @@ impl RequestHandler {
             object_path.filter(|path| path.starts_with('/')).ok_or_else(ApiError::no_such_path)?;
         let object = path::parse(&call.method, object_path, &call.query)?;
         let key = route::find_store_key(&self.registry.cache.catalog(), &object)?;
-        let erased = registry::forget(&self.registry, &call.user, key).await?;
+        let erased = registry::forget(&self.registry, call, key).await?;
         encode::value_response(&serde_json::json!({"erased": erased}), negotiate::Accept::PLAIN)
     }
 

@@ -49,7 +49,7 @@ pub struct HistoryCommand {
     /// Send the revert through admission and show its changes, but store nothing
     #[arg(long, requires = "revert")]
     dry_run: bool,
-    /// Erase all recorded changes of the object from this server's disk; for administrators
+    /// Erase all recorded changes of the object from the servers' disks; for administrators
     #[arg(long, conflicts_with_all = ["revision", "revert", "limit", "output", "contents", "show_secrets", "dry_run", "force", "change"])]
     forget: bool,
     /// Show the values of Secrets and other encrypted resources
@@ -130,9 +130,6 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
 
     let (older, entries) = changes.entries.split_at(changes.entries.len().saturating_sub(limit));
     let rows = timeline::rows(entries, current.as_ref(), changes.is_confidential && !flags.show_secrets);
-    if changes.is_shared {
-        eprintln!("Note: this cluster uses etcd, and each server records only the writes that it served.");
-    }
     if changes.has_more || !older.is_empty() {
         eprintln!("Note: there are older changes; --limit=0 shows all.");
     }

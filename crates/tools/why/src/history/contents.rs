@@ -63,6 +63,8 @@ struct Contents {
     unreadable: usize,
     is_damaged: bool,
     hides_changes: bool,
+    /// A server that may have served some of the deletions, and was not asked.
+    missing_server: Option<String>,
 }
 
 /// Prints what the namespace held.
@@ -226,9 +228,6 @@ async fn last_deletion(namespace: &Target) -> Result<Deletion> {
     ensure!(namespace.is_namespace(), "--contents applies to a namespace, not to {label}");
 
     let changes = namespace.changes(&|entries| entries.iter().any(is_marking)).await?;
-    if changes.is_shared {
-        eprintln!("Note: this cluster uses etcd, and each server records only the deletions that it served.");
-    }
 
     let mut newest_first =
         changes.entries.iter().rev().filter_map(|entry| Some((entry, entry.state_at(entry.revision)?)));
@@ -239,7 +238,7 @@ async fn last_deletion(namespace: &Target) -> Result<Deletion> {
     let is_same = |entry: &&Entry| {
         entry.after.as_ref().is_some_and(|after| after["metadata"]["uid"] == state["metadata"]["uid"])
     };
-    // Another server may have marked it. Then only the time tells which deletions belong to it.
+    // A server that is down may have marked it. Then only the time tells which deletions belong to it.
     let marking = changes.entries.iter().filter(is_same).find(|entry| is_marking(entry));
     Ok(Deletion {
         namespace: state.clone(),
@@ -306,6 +305,12 @@ impl Contents {
             };
             self.is_damaged |= !page.is_complete;
             self.hides_changes |= page.hides_changes;
+            let mut missing = page.missing.into_iter();
+            if let Some(server) =
+                missing.find(|server| server.until.is_none() || server.until.as_deref() >= marked_at)
+            {
+                self.missing_server = Some(server.description);
+            }
             next = page.next;
 
             for entry in page.entries.into_iter().filter(|entry| Some(entry.time.as_str()) >= marked_at) {
@@ -336,6 +341,9 @@ impl Contents {
             print(&format!("Objects that are left to their controllers: {}.\n", self.controlled))?;
         }
         ensure!(!self.hides_changes, "some objects are missing. {}", target::HIDDEN_CHANGES);
+        if let Some(server) = &self.missing_server {
+            anyhow::bail!("objects that were deleted through {server} are missing");
+        }
         ensure!(self.unreadable == 0, "the objects of {} resources are missing", self.unreadable);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! `skiff history --forget`: has the server erase an object's changes, and says which copies remain.
+//! `skiff history --forget`: has the servers erase an object's changes, and says which copies remain.
 
 use anyhow::{Context as _, Result, bail};
 use serde_json::Value;
@@ -14,7 +14,6 @@ const REMAINING_COPIES: &str = "\
 This does not reach:
   - the object's current value, if it exists, which its next change records again
   - copies in other objects, such as ReplicaSets, pods and Helm's records of releases
-  - the histories of other servers; run this command on each
   - the store's own earlier revisions, until it is compacted
   - snapshots, backups, audit logs, and a history that a restore has set aside
 Replace a password or key that has leaked.
@@ -35,9 +34,9 @@ pub async fn run(target: &Target) -> Result<()> {
     let response: Value = serde_json::from_str(&response).context("the server sent an invalid response")?;
     let erased = response["erased"].as_u64().context("the server did not confirm the erasure")?;
     if erased == 0 {
-        print(&format!("This server's history has no change of {label}.\n"))?;
+        print(&format!("The history has no change of {label}.\n"))?;
     } else {
-        print(&format!("Changes of {label} erased from this server's history: {erased}.\n"))?;
+        print(&format!("Changes of {label} erased from the history: {erased}.\n"))?;
     }
     print(REMAINING_COPIES)
 }

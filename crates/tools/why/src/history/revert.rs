@@ -134,7 +134,7 @@ pub async fn undo_change(target: &Target, revision: Option<u64>, options: Option
             }
             Err(NoIntent::NotRecorded) => bail!("no change of {label} by a user is recorded"),
             Err(NoIntent::Gap) => {
-                bail!("the last change of {label} was not recorded by this server; give --revert a revision")
+                bail!("the last change of {label} is not recorded; give --revert a revision")
             }
         },
     };

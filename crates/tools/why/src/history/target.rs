@@ -1,5 +1,7 @@
 //! The requests that read an object's history and write the object.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, bail};
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
@@ -39,8 +41,16 @@ pub struct Changes {
     pub entries: Vec<Entry>,
     pub has_more: bool,
     pub is_confidential: bool,
-    pub is_shared: bool,
     pub hides_changes: bool,
+}
+
+/// A server whose changes are missing from a response.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MissingServer {
+    /// Which one it is, and why.
+    pub description: String,
+    /// A time after which it has served no change, in RFC 3339.
+    pub until: Option<String>,
 }
 
 /// An object at one revision.
@@ -62,6 +72,8 @@ pub struct Page {
     pub is_confidential: bool,
     /// Whether other servers write too, whose changes are missing.
     pub is_shared: bool,
+    /// Those servers.
+    pub missing: Vec<MissingServer>,
     /// Whether changes from before the user's access were left out.
     pub hides_changes: bool,
 }
@@ -85,8 +97,27 @@ pub async fn read_page(client: &Client, path: &str, above: u64, below: u64) -> R
         is_complete: page["complete"] == true,
         is_confidential: page["confidential"] != false,
         is_shared: page["shared"] == true,
+        missing: missing_servers(&page),
         hides_changes: page["hidden"] == true,
     }))
+}
+
+fn missing_servers(page: &Value) -> Vec<MissingServer> {
+    let parse = |server: &Value| {
+        let (name, reason) = (server.str_field("server"), server.str_field("reason"));
+        let description = match name {
+            "*" => text!("the other servers ({})", reason),
+            _ => text!("server {} ({})", name, reason),
+        };
+        MissingServer { description: description.line(), until: server["until"].as_str().map(str::to_owned) }
+    };
+
+    // For 0.5: such a server asks no other.
+    if page["shared"] == true && page["missing"].is_null() {
+        let description = "the other servers (this one runs a release before 0.6)".to_owned();
+        return vec![MissingServer { description, until: None }];
+    }
+    page.array_field("missing").iter().map(parse).collect()
 }
 
 pub fn warn_of_damage() {
@@ -152,6 +183,7 @@ impl Target {
         let mut changes = Changes::default();
         let mut below = u64::MAX;
         let mut is_complete = true;
+        let mut missing = BTreeSet::new();
         loop {
             let page = read_page(&self.client, &self.path(), 0, below).await?.with_context(|| {
                 format!(
@@ -162,7 +194,7 @@ impl Target {
 
             changes.entries.extend(page.entries);
             changes.is_confidential = page.is_confidential;
-            changes.is_shared = page.is_shared;
+            missing.extend(page.missing);
             changes.hides_changes |= page.hides_changes;
             changes.has_more = page.next.is_some();
             is_complete &= page.is_complete;
@@ -175,6 +207,9 @@ impl Target {
 
         if !is_complete {
             warn_of_damage();
+        }
+        for MissingServer { description, .. } in missing {
+            eprintln!("Warning: changes that were made through {description} are missing.");
         }
         if changes.hides_changes {
             eprintln!("Note: {HIDDEN_CHANGES}");

@@ -21,7 +21,7 @@ pub fn format_row(row: &Row<'_>) -> String {
             text!("{}  {} by {}", entry.time, action, entry.user).line()
         }
         Some(entry) => text!("{}  {} by {} ({})", entry.time, action, entry.user, entry.manager).line(),
-        None => format!("{:20}  {} (not recorded by this server)", "-", row.action),
+        None => format!("{:20}  {} (not recorded)", "-", row.action),
     };
     format!("{revision:<9} {heading}\n{}", format_fields(&row.fields))
 }

@@ -49,7 +49,7 @@ pub fn lacks_files(pvc: &Value) -> bool {
 }
 
 /// The volumes that nodes keep of a deleted namespace, and whose PVCs neither exist nor have a recorded deletion.
-/// A crash loses the newest history, and with etcd another server may have deleted them.
+/// A crash loses the newest history, and a server that is down may have served their deletion.
 pub async fn find_unrecorded(
     namespace: &Target,
     last_state: &Value,

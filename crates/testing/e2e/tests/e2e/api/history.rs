@@ -156,7 +156,7 @@ fn an_administrator_erases_an_object(cluster: &Cluster) {
     cluster.inside(&search);
 
     let output = must(cluster, "secret/old --forget");
-    assert!(output.contains("this server's history: 2.") && output.contains("snapshots"), "{output}");
+    assert!(output.contains("the history: 2.") && output.contains("snapshots"), "{output}");
     cluster.inside(&format!("! {search}"));
     assert!(history(cluster, "secret/old").expect_err("erased").contains("no change of it is recorded"));
 }

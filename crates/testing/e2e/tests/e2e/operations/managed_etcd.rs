@@ -141,7 +141,9 @@ fn a_server_converts_two_join_and_agents_outlast_the_first() {
     }
 
     a_removal_reaches_every_server(&cluster, &two);
+    the_history_is_the_same_through_each_server(&cluster, &two);
     agents_fail_over(&cluster, &two, &worker);
+    a_stopped_servers_history_is_missed(&two);
     members_are_removed(&cluster, &two, &three);
 }
 
@@ -226,6 +228,47 @@ fn a_removal_reaches_every_server(cluster: &Cluster, two: &Neighbour<'_>) {
     assert!(output.contains("Confirmed by") && output.contains(two.address()), "{output}");
     watch.wait_for_end();
     users::assert_refused(cluster, "ann", "revoked");
+}
+
+/// Runs `skiff history` for one ConfigMap through `two`, and returns its warnings too.
+fn history(two: &Neighbour<'_>, arguments: &str) -> Result<String, String> {
+    let config = two.data().join("server/cred/admin.kubeconfig");
+    two.try_inside(&format!(
+        "{} history --kubeconfig {} configmap/mode {arguments} 2>&1",
+        binary().display(),
+        config.display()
+    ))
+}
+
+fn the_history_is_the_same_through_each_server(cluster: &Cluster, two: &Neighbour<'_>) {
+    kubectl(cluster, two, "create configmap mode --from-literal mode=fast").expect("created");
+    cluster.kubectl(r#"patch configmap mode -p '{"data":{"mode":"safe"}}'"#);
+    cluster.kubectl("create rolebinding bob --clusterrole view --user bob");
+    cluster.kubectl("delete configmap mode");
+
+    let all = history(two, "").expect("the history");
+    assert!(["created by", "updated by", "deleted by"].iter().all(|change| all.contains(change)), "{all}");
+    assert!(!all.contains("missing") && !all.contains("not recorded"), "{all}");
+
+    // The first server filters its changes by bob's access, and not by that of the server that asks.
+    let read = "--as bob get --raw '/api/v1/namespaces/default/configmaps/mode?history=true'";
+    let visible: serde_json::Value =
+        serde_json::from_str(&kubectl(cluster, two, read).expect("bob's part")).expect("JSON");
+    assert_eq!(visible["items"].as_array().map(Vec::len), Some(1), "{visible}");
+    assert_eq!(visible["hidden"], true);
+
+    history(two, "--revert").expect("reverted");
+    assert_eq!(cluster.get("configmap mode")["data"]["mode"], "safe");
+    let erased = history(two, "--forget").expect("erased");
+    assert!(erased.contains("from the history: 4."), "{erased}");
+}
+
+fn a_stopped_servers_history_is_missed(two: &Neighbour<'_>) {
+    let listed = history(two, "").expect("the others' history");
+    assert!(listed.contains("skiff-node") && listed.contains("are missing"), "{listed}");
+
+    let refusal = history(two, "--forget").expect_err("one server keeps its records");
+    assert!(refusal.contains("not those on skiff-node"), "{refusal}");
 }
 
 fn agents_fail_over(cluster: &Cluster, two: &Neighbour<'_>, worker: &Neighbour<'_>) {

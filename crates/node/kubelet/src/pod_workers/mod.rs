@@ -2,6 +2,7 @@
 //! wakes when its pod or a referenced object changes, on PLEG and probe events, when an operation completes, and at
 //! deadlines. It knows no other pod; `sync_loop` starts and stops workers.
 
+mod oom_kills;
 mod operations;
 mod resize;
 mod sync_loop;
@@ -222,6 +223,8 @@ impl PodWorker {
                 if let Some(before) = &self.runtime {
                     crate::runtime_manager::count_container_exits(&self.pod, before, &runtime_pod);
                 }
+
+                self.report_oom_kills(&runtime_pod);
 
                 // A request that timed out may have succeeded.
                 if runtime_pod.ready_sandbox().is_some() {

@@ -30,6 +30,7 @@ mod evictions;
 mod isolation;
 mod missing_data;
 mod node_status;
+mod oom_kills;
 mod pauses;
 mod pleg;
 mod requests;

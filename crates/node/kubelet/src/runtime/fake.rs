@@ -209,6 +209,9 @@ impl FakeRuntime {
     }
 }
 
+/// A container that exits with this code was killed for lack of memory.
+pub const OOM_EXIT_CODE: i32 = 237;
+
 fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<RuntimeEvent>, id: &str, code: i32) {
     let mut state = state.lock();
     let Some((status, _)) = state.containers.get_mut(id) else { return };
@@ -217,6 +220,9 @@ fn end(state: &Mutex<State>, clock: &Clock, changes: &broadcast::Sender<RuntimeE
     }
     status.set_state(ContainerState::ContainerExited);
     status.exit_code = code;
+    if code == OOM_EXIT_CODE {
+        status.reason = "OOMKilled".to_owned();
+    }
     status.finished_at = nanos(clock);
     if changes.send(RuntimeEvent::Exited(id.to_owned())).is_err() {
         tracing::debug!("nobody follows");

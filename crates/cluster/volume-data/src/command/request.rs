@@ -304,7 +304,8 @@ impl<'a> Requester<'a> {
                 (None, None) => {
                     self.write(name, None, &|_| Ok(())).await?;
                     return Ok(failure(
-                        "no server has taken the request; it needs a server without --disable local-storage",
+                        "no server has taken the request, so it is withdrawn. If `skiff why -A` finds no problem of the servers or \
+                         of etcd, check that one of them runs without --disable local-storage",
                     ));
                 }
             };

@@ -13,6 +13,8 @@ pub const PROCESS_PROBLEM: &str = "ProcessProblem";
 
 /// A server's agent or etcd member keeps failing. The server sets it.
 pub const SERVER_PROCESS_PROBLEM: &str = "ServerProcessProblem";
+/// The node is Ready, but a server's requests to its kubelet fail. That server sets it.
+pub const KUBELET_UNREACHABLE: &str = "KubeletUnreachable";
 
 /// The conditions that the agent sets.
 pub const ALL: [&str; 5] =

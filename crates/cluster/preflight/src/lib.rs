@@ -25,5 +25,6 @@ pub use command::{
 };
 pub use finding::{Finding, Status};
 pub use packet_rules::try_packet_rules;
+pub use ranges::default_gateways;
 pub use setup::{Node, Runtime, Setup};
 pub use wireguard::WireGuardObstacle;

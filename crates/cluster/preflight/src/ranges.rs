@@ -79,6 +79,18 @@ async fn read_routes(route_protocol: u8) -> Result<Vec<Route>, LinkError> {
     Ok(routes)
 }
 
+/// The routers of the machine's default routes for IPv4.
+pub fn default_gateways() -> std::io::Result<Vec<Ipv4Addr>> {
+    Ok(host::files::read_lossy("/proc/net/route")?.lines().filter_map(parse_default_gateway).collect())
+}
+
+/// The line is that of [`parse_ipv4_route`].
+fn parse_default_gateway(line: &str) -> Option<Ipv4Addr> {
+    let number = |index: usize| u32::from_str_radix(line.split_whitespace().nth(index)?, 16).ok();
+    let gateway = Ipv4Addr::from(number(2)?.to_ne_bytes());
+    (number(7)? == 0 && !gateway.is_unspecified()).then_some(gateway)
+}
+
 fn read(path: &str) -> String {
     host::files::read_lossy(path).unwrap_or_default()
 }

@@ -1,11 +1,14 @@
 //! What the node's own processes and components keep failing at.
 
+use std::io;
+
 use host::ip_family::IpFamily;
 use host::tunables::sysctl;
 use pod_rules::node_problems::{PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM};
 
 use crate::findings::Finding;
 use crate::node::TestedNode;
+use crate::remedies;
 
 const KEEPS_TRYING: &str = "The agent keeps trying, and its log has the whole error.";
 
@@ -44,15 +47,27 @@ pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
 
     for cidr in &node.settings.pod_cidrs {
         let family = if cidr.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
-        let name = host::forwarding::sysctl_name(family);
-        if sysctl(name).is_ok_and(|value| value == 1) {
-            continue;
+        let path = host::forwarding::sysctl_name(family);
+        let name = path.replace('/', ".");
+        match sysctl(path) {
+            Ok(0) => {}
+            Ok(_) => continue,
+            Err(error) => {
+                findings.push(failed_read(&name, &error));
+                continue;
+            }
         }
 
-        let name = name.replace('/', ".");
         let message = format!("{name} is off and cannot be restored, so pods do not reach Services");
         let remedy = format!("Run `sysctl -w {name}=1`, and stop the program that turns it off.");
         findings.push(Finding::new(POD_NETWORK_PROBLEM, "SysctlNotRestored", &message, &remedy));
     }
     findings
+}
+
+/// What cannot be read has no value, so it is neither right nor wrong. The agent has a problem all the same.
+pub fn failed_read(what: &str, error: &io::Error) -> Finding {
+    let remedy =
+        if error.kind() == io::ErrorKind::NotFound { remedies::UNKNOWN } else { remedies::for_error(error) };
+    Finding::new(PROCESS_PROBLEM, "StateNotRead", &format!("the agent cannot read {what}: {error}"), remedy)
 }

@@ -14,7 +14,7 @@ use preflight::Runtime;
 use crate::node::{TestedNode, test_labels};
 use crate::report::{Check, Outcome};
 use crate::sandboxes::{self, not_started, obstacle_of};
-use crate::{directories, pod_files};
+use crate::{pod_files, remedies};
 
 /// For the built-in runtime, which has no sandbox image.
 const IMAGE: &str = "skiff.local/self-test:1";
@@ -36,7 +36,7 @@ pub async fn check(node: &TestedNode, pods: &PodSettings) -> Check {
             PODS_CANNOT_START,
             &format!("a pod gets no log or volume: {error:#}"),
             &[],
-            directories::REMEDY,
+            remedies::for_cause_of(&error).unwrap_or(remedies::UNKNOWN),
         );
     }
 

@@ -11,22 +11,18 @@ use pod_rules::node_problems::PODS_CANNOT_START;
 use tokio::time::timeout;
 
 use crate::findings::Finding;
-
-pub const REMEDY: &str =
-    "Free space or inodes there (df -h; df -i). If the disk is read-only, the kernel's log says why (dmesg).";
+use crate::remedies::{self, EIO};
 
 /// How long one poll waits for a probe, and after how many such polls the disk has failed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SILENT_POLLS: u32 = 8;
 
-const EIO: i32 = 5;
-
 /// A probe that hangs holds its thread, so it is awaited again and not repeated.
 #[derive(Default)]
 pub struct DirectoryProber {
-    running: Option<BoxFuture<'static, Option<String>>>,
+    running: Option<BoxFuture<'static, Option<Finding>>>,
     silent_polls: u32,
-    failure: Option<String>,
+    failure: Option<Finding>,
 }
 
 impl DirectoryProber {
@@ -36,7 +32,9 @@ impl DirectoryProber {
             let directories = directories.to_vec();
             let witness = witness.to_owned();
             let probe = small_code::spawn_blocking(move || find_failure(&directories, &witness));
-            probe.map(|done| done.unwrap_or_else(|error| Some(error.to_string()))).boxed()
+            probe
+                .map(|done| done.unwrap_or_else(|error| Some(finding(&error.to_string(), remedies::UNKNOWN))))
+                .boxed()
         });
 
         match timeout(POLL_TIMEOUT, running).await {
@@ -45,16 +43,21 @@ impl DirectoryProber {
         }
         if self.silent_polls == MAX_SILENT_POLLS {
             let names: Vec<_> = directories.iter().map(|path| path.display().to_string()).collect();
-            self.failure = Some(format!("the file system of one of {} does not respond", names.join(", ")));
+            let message = format!("the file system of one of {} does not respond", names.join(", "));
+            self.failure = Some(finding(&message, remedies::FAILED_DISK));
         }
-
-        let failure = self.failure.as_ref()?;
-        Some(Finding::new(PODS_CANNOT_START, "DirectoryNotWritable", failure, REMEDY))
+        self.failure.clone()
     }
 }
 
-fn find_failure(directories: &[PathBuf], witness: &Path) -> Option<String> {
-    let describe = |path: &Path, error: io::Error| format!("cannot write to {}: {error}", path.display());
+fn finding(message: &str, remedy: &str) -> Finding {
+    Finding::new(PODS_CANNOT_START, "DirectoryNotWritable", message, remedy)
+}
+
+fn find_failure(directories: &[PathBuf], witness: &Path) -> Option<Finding> {
+    let describe = |path: &Path, error: io::Error| {
+        finding(&format!("cannot write to {}: {error}", path.display()), remedies::for_error(&error))
+    };
     for directory in directories {
         if let Err(error) = check_nearest_existing(directory) {
             return Some(describe(directory, error));
@@ -70,11 +73,13 @@ fn find_failure(directories: &[PathBuf], witness: &Path) -> Option<String> {
     }
 }
 
-/// A directory that is missing is created with the next pod.
+/// A directory that is missing is created with the next pod, unless a broken link is in its place.
 fn check_nearest_existing(directory: &Path) -> io::Result<()> {
     for ancestor in directory.ancestors() {
         match host::access::check_accepts_files(ancestor) {
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error)
+                if error.kind() == ErrorKind::NotFound
+                    && offload::fs::symlink_metadata(ancestor).is_err() => {}
             outcome => return outcome,
         }
     }

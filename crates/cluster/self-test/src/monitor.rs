@@ -1,10 +1,14 @@
 //! Keeps the Node's conditions current: those of the last test, and those that show between tests.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use host::cgroup::Freezer;
 use kubelet::pod_evidence::Blame;
 use kubelet::self_test_link::PodSettings;
+use preflight::Runtime;
+use small_code::SpawnBoxed;
 use tokio::time::{Instant, timeout};
 use transport::retry::Backoff;
 
@@ -16,7 +20,7 @@ use crate::postponement::Postponement;
 use crate::real_pods::{self, Circumstances};
 use crate::report::Report;
 use crate::runner::{POLL_INTERVAL, Progress};
-use crate::{components, conditions, shortages};
+use crate::{components, conditions, frozen_pods, running_pods, shortages};
 
 /// A single failed write is usually repeated with success.
 const POLLS_FOR_WRITES: u32 = 2;
@@ -89,14 +93,25 @@ struct Sources {
     postponement: Postponement,
     /// `None` if no test would try the pod network.
     host_changes: Option<HostChanges>,
-    host_change_count: u64,
+    /// Counts those changes, and the times that running pods have lost their network.
+    network_symptoms: Arc<AtomicU64>,
+    /// `None` if the kernel has none.
+    freezer: Option<Freezer>,
     had_report: bool,
 }
 
 impl Sources {
-    fn new(node: &TestedNode) -> Self {
+    fn new(node: &Arc<TestedNode>) -> Self {
+        let network_symptoms = Arc::<AtomicU64>::default();
         let mut host_changes = None;
         if node.is_enabled && node.pod_mtu.is_some() {
+            // An external runtime's processes may not be visible here.
+            if !matches!(node.settings.runtime, Runtime::External(_)) {
+                let watch = running_pods::watch(node.clone(), network_symptoms.clone());
+                node.context
+                    .tasks
+                    .spawn_boxed(node.context.shutdown.clone().run_until_cancelled_owned(watch));
+            }
             match HostChanges::start(node) {
                 Ok(changes) => host_changes = Some(changes),
                 Err(error) => {
@@ -105,9 +120,12 @@ impl Sources {
             }
         }
 
+        let freezer = Freezer::detect()
+            .inspect_err(|error| tracing::debug!(%error, "frozen cgroups are not looked for"));
         Self {
             host_changes,
-            host_change_count: 0,
+            network_symptoms,
+            freezer: freezer.ok(),
             had_report: false,
             directories: DirectoryProber::default(),
             writes: Debouncer::new(POLLS_FOR_WRITES),
@@ -120,10 +138,10 @@ impl Sources {
         // At its start, the agent itself adds rules to the firewall. They may be read only after the first test has ended.
         let has_changed = self.host_changes.as_mut().is_some_and(HostChanges::take);
         if has_changed && self.had_report {
-            self.host_change_count += 1;
+            self.network_symptoms.fetch_add(1, Ordering::Relaxed);
         }
         self.had_report = progress.state.borrow().report.is_some();
-        self.host_change_count + node.kubelet.evidence.symptoms()
+        self.network_symptoms.load(Ordering::Relaxed) + node.kubelet.evidence.symptoms()
     }
 
     async fn poll(&mut self, node: &TestedNode, progress: &Progress) -> Vec<Finding> {
@@ -134,8 +152,13 @@ impl Sources {
             failed_writes.extend(self.directories.poll(&pods.written_dirs, &witness).await);
         }
 
+        let mut unrepaired = components::failed_repairs(node);
+        if let (Some(freezer), Some(pods)) = (&self.freezer, &pods) {
+            unrepaired.extend(frozen_pods::find(freezer, pods));
+        }
+
         let mut findings = self.writes.lasting(failed_writes);
-        findings.extend(self.repairs.lasting(components::failed_repairs(node)));
+        findings.extend(self.repairs.lasting(unrepaired));
         findings.extend(components::failing_processes(node));
         if let Some(pods) = &pods {
             findings.extend(evaluate_real_pods(node, pods).await);

@@ -93,6 +93,11 @@ async fn summarize(node: &TestedNode, peers: &[Peer], results: &[Reach], mtu: u3
     }
 }
 
+/// The addresses of other nodes that are Ready.
+pub async fn node_addresses(node: &TestedNode) -> Result<Vec<IpAddr>> {
+    Ok(find_peers(node).await?.iter().map(|peer| peer.node_address).collect())
+}
+
 async fn find_peers(node: &TestedNode) -> Result<Vec<Peer>> {
     let api = Api::<Node>::all(node.context.client.clone());
     let nodes = api.list(&ListParams::default().limit(MAX_LISTED_NODES)).await?.items;

@@ -1,10 +1,12 @@
 //! Decides what the pods that keep failing say about the node. Pure.
 
+use std::io;
+
 use kubelet::pod_evidence::{Blame, PodFailure};
 use pod_rules::node_problems::{CONTAINER_PROBLEM, POD_NETWORK_PROBLEM, PODS_CANNOT_START};
 
-use crate::directories;
 use crate::findings::Finding;
+use crate::remedies;
 
 const REASON: &str = "PodsKeepFailing";
 
@@ -20,14 +22,38 @@ pub struct Circumstances {
 }
 
 pub fn evaluate(failures: &[PodFailure], circumstances: Circumstances) -> Vec<Finding> {
+    // The node can start others, so these taint no node, and the network is not their cause.
+    let (of_one_class, failures): (Vec<_>, Vec<_>) =
+        failures.iter().partition(|one| one.only_class.is_some());
+    let mut findings = evaluate_all_classes(&failures, circumstances);
+    let is_blamed = |failure: &&&PodFailure| match failure.blame {
+        Blame::Node | Blame::Runtime => true,
+        Blame::RuntimeOrNetwork => !circumstances.has_other_network && !circumstances.is_cidr_full,
+        Blame::Unknown => false,
+    };
+    if findings.is_empty()
+        && let Some(failure) = of_one_class.iter().find(is_blamed)
+    {
+        let remedy = "Pods of another QoS class start, so check the limits and the state of this class's cgroup in kubepods.";
+        findings.push(finding(CONTAINER_PROBLEM, failure, remedy));
+    }
+    findings
+}
+
+fn evaluate_all_classes(failures: &[&PodFailure], circumstances: Circumstances) -> Vec<Finding> {
     if let Some(failure) = failures.iter().find(|failure| failure.blame == Blame::Node) {
-        return vec![finding(PODS_CANNOT_START, failure, directories::REMEDY)];
+        let error = failure.errno.map(io::Error::from_raw_os_error);
+        return vec![finding(
+            PODS_CANNOT_START,
+            failure,
+            error.as_ref().map_or(remedies::UNKNOWN, remedies::for_error),
+        )];
     }
 
     let may_be_network = circumstances.has_other_network || circumstances.is_cidr_full;
     let mut of_network = Vec::new();
     let mut of_runtime = Vec::new();
-    for failure in failures {
+    for &failure in failures {
         match failure.blame {
             Blame::RuntimeOrNetwork if may_be_network => of_network.push(failure),
             Blame::RuntimeOrNetwork | Blame::Runtime => of_runtime.push(failure),
@@ -64,7 +90,8 @@ fn spans_namespaces(failures: &[&PodFailure]) -> bool {
 }
 
 fn finding(condition: &'static str, example: &PodFailure, remedy: &str) -> Finding {
-    let message = format!("pods keep failing to start, such as {}: {}", example.pod, example.error);
+    let class = example.only_class.map(|class| format!("{class} ")).unwrap_or_default();
+    let message = format!("{class}pods keep failing to start, such as {}: {}", example.pod, example.error);
     Finding::new(condition, REASON, &message, remedy)
 }
 
@@ -72,15 +99,30 @@ fn finding(condition: &'static str, example: &PodFailure, remedy: &str) -> Findi
 mod tests {
     use super::*;
 
-    fn conditions(failures: &[(&str, Blame)], circumstances: Circumstances) -> Vec<&'static str> {
-        let failure = |&(namespace, blame): &(&str, Blame)| PodFailure {
+    fn failure(&(namespace, blame): &(&str, Blame)) -> PodFailure {
+        PodFailure {
             namespace: namespace.to_owned(),
             pod: format!("{namespace}/web"),
             blame,
             error: "refused".to_owned(),
-        };
+            errno: None,
+            only_class: None,
+        }
+    }
+
+    fn conditions(failures: &[(&str, Blame)], circumstances: Circumstances) -> Vec<&'static str> {
         let failures: Vec<_> = failures.iter().map(failure).collect();
         evaluate(&failures, circumstances).iter().map(|finding| finding.condition).collect()
+    }
+
+    #[test]
+    fn the_failures_of_one_qos_class_are_reported_without_a_taint() {
+        let failures = [("a", Blame::RuntimeOrNetwork), ("b", Blame::Node)]
+            .map(|one| PodFailure { only_class: Some("BestEffort"), ..failure(&one) });
+
+        let [finding] = &evaluate(&failures, Circumstances::default())[..] else { panic!("not one finding") };
+        assert_eq!(finding.condition, CONTAINER_PROBLEM);
+        assert!(finding.message.starts_with("BestEffort pods keep failing"), "{}", finding.message);
     }
 
     #[test]

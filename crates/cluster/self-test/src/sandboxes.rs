@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::node::{TestedNode, test_labels};
 use crate::report::{Check, Obstacle};
-use crate::{pod_files, shortages};
+use crate::{pod_files, remedies, shortages};
 
 /// Enough for a test and its confirmation. If the runtime cannot remove them, further ones would use up the pods' addresses.
 const MAX_SANDBOXES: usize = 8;
@@ -160,7 +160,8 @@ pub async fn not_started(
     }
 
     let causes = preflight::container_problems(&node.setup);
-    let fallback = "Look for denials of AppArmor, SELinux or seccomp in the kernel's log: dmesg";
+    let fallback = remedies::for_cause_of(error)
+        .unwrap_or("Look for denials of AppArmor, SELinux or seccomp in the kernel's log: dmesg");
     Check::failed(condition, &format!("{subject} does not start: {reason}"), &causes, fallback)
 }
 

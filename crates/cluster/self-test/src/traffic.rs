@@ -20,7 +20,7 @@ use serde_json::Value;
 use crate::node::TestedNode;
 use crate::probes::{Network, Probe};
 use crate::report::{Check, Obstacle, Outcome};
-use crate::{peers, sandboxes, shortages};
+use crate::{peers, sandboxes, shortages, uplink};
 
 /// How long the node's components may take to get ready for the test.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,8 +35,8 @@ enum ApiServiceError {
 }
 
 /// The network of a sandbox.
-struct TestPod {
-    network: Network,
+pub struct TestPod {
+    pub network: Network,
     addresses: Vec<IpAddr>,
 }
 
@@ -114,13 +114,15 @@ async fn try_network(node: &TestedNode, pods: &PodSettings, limit: Duration) -> 
     }
     let _listeners = add_service(node, receiver, &mut targets).await?;
 
-    let (local, remote) = tokio::join!(
+    let (local, remote, outside) = tokio::join!(
         probe_targets(node, sender, &targets, limit),
-        peers::check(node, &sender.network, limit)
+        peers::check(node, &sender.network, limit),
+        uplink::check(node, &sender.network, limit)
     );
 
     let mut checks = remote?;
     checks.insert(0, local);
+    checks.extend(outside?);
 
     // A component that became unready during the test explains a failure, which is then postponed.
     if checks.iter().any(|check| check.outcome == Outcome::Failed) {
@@ -221,8 +223,8 @@ fn cluster_address_of(service: &Service) -> Option<SocketAddr> {
     Some(SocketAddr::new(address, port.try_into().ok()?))
 }
 
-/// `None` if the sandbox's packets do not end in its namespace, as with gVisor and Kata.
-async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<Option<TestPod>> {
+/// `None` if the sandbox's packets do not end in a namespace of its own, as with gVisor, Kata and `hostNetwork`.
+pub async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<Option<TestPod>> {
     let response =
         node.runtime.pod_sandbox_status(PodSandboxStatusRequest { pod_sandbox_id, verbose: true }).await?;
     let details: Value =
@@ -231,7 +233,13 @@ async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<Optio
         return Ok(None);
     }
 
-    let status = response.status.and_then(|status| status.network).unwrap_or_default();
+    let status = response.status.unwrap_or_default();
+    let namespaces = status.linux.and_then(|linux| linux.namespaces?.options);
+    let status = status.network.unwrap_or_default();
+    if status.ip.is_empty() || namespaces.is_some_and(|options| options.network() == NamespaceMode::Node) {
+        return Ok(None);
+    }
+
     let mut addresses = vec![status.ip.parse::<IpAddr>()?];
     addresses.extend(status.additional_ips.iter().filter_map(|other| other.ip.parse::<IpAddr>().ok()));
 
@@ -272,8 +280,9 @@ async fn probe_targets(node: &TestedNode, sender: &TestPod, targets: &[Target], 
     }
 
     let causes = preflight::firewall_problems(&node.setup, false).await;
-    let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), and for a routing \
-                    rule of a VPN (ip rule). If only the API server is out of reach, check its --advertise-address.";
+    let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), for a route over the pods' \
+                    addresses or a routing rule of a VPN (ip route; ip rule), and for a changed arp_ignore or rp_filter (sysctl \
+                    net.ipv4.conf). If only the API server is out of reach, check its --advertise-address.";
     let message = format!("a pod does not reach {}", unreached.join(", "));
     Check::failed(POD_NETWORK_PROBLEM, &message, &causes, fallback)
 }

@@ -14,12 +14,14 @@ use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::pod::{all_containers, full_name, is_host_network, namespace, spec, uid};
-use crate::podspec::pod_limits;
+use crate::podspec::{pod_limits, qos_class};
 
 /// A step that has failed over this time keeps failing.
 const PERSISTENCE: Duration = Duration::from_secs(10);
 
 const EIO: i32 = 5;
+const ENFILE: i32 = 23;
+const EMFILE: i32 = 24;
 /// What ext4 and XFS return for damaged metadata.
 const EUCLEAN: i32 = 117;
 
@@ -58,7 +60,7 @@ impl NodeIoError {
                 | ErrorKind::TimedOut
                 | ErrorKind::WouldBlock
         );
-        is_unusable || matches!(self.error.raw_os_error(), Some(EIO | EUCLEAN))
+        is_unusable || matches!(self.error.raw_os_error(), Some(EIO | EUCLEAN | ENFILE | EMFILE))
     }
 }
 
@@ -146,6 +148,22 @@ pub struct PodFailure {
     pub blame: Blame,
     /// The first error. Later ones differ in their IDs.
     pub error: String,
+    /// Its number, if it is one of the node's own disk or cgroups.
+    pub errno: Option<i32>,
+    /// The pod's QoS class, if pods of another class have started since.
+    pub only_class: Option<&'static str>,
+}
+
+/// What the pods that have started since a failure say about it. Each QoS class has a cgroup of its own, which can be broken alone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Unchallenged,
+    /// A pod of another class has started, and this one has not been tried since.
+    Doubted,
+    /// It has failed again after that.
+    OnlyItsClass,
+    /// A pod of its class has started.
+    Refuted,
 }
 
 #[derive(Debug)]
@@ -153,8 +171,8 @@ struct Record {
     failure: PodFailure,
     since: Instant,
     keeps_failing: bool,
-    /// Another pod has started since the first failure.
-    is_refuted: bool,
+    class: &'static str,
+    standing: Standing,
 }
 
 #[derive(Debug, Default)]
@@ -170,11 +188,17 @@ struct State {
 pub struct PodEvidence(Arc<Mutex<State>>);
 
 impl PodEvidence {
-    /// The pods that keep failing, while no other has started.
+    /// The pods that keep failing, while no other of their QoS class has started.
     pub fn failures(&self) -> Vec<PodFailure> {
-        let state = self.0.lock();
-        let standing = state.records.values().filter(|record| record.keeps_failing && !record.is_refuted);
-        standing.map(|record| record.failure.clone()).collect()
+        let standing = |record: &Record| {
+            let only_class = match record.standing {
+                Standing::Unchallenged => None,
+                Standing::OnlyItsClass => Some(record.class),
+                Standing::Doubted | Standing::Refuted => return None,
+            };
+            record.keeps_failing.then(|| PodFailure { only_class, ..record.failure.clone() })
+        };
+        self.0.lock().records.values().filter_map(standing).collect()
     }
 
     /// Counts the events that a broken node would cause, among other things.
@@ -191,35 +215,56 @@ impl PodEvidence {
         self.0.lock().symptoms += 1;
     }
 
-    pub(crate) fn record_failure(&self, pod: &Pod, step: Step, blame: Blame, error: String) {
+    /// `error` is what the pod's event says, and `cause` the part of it that is blamed.
+    pub(crate) fn record_failure(&self, pod: &Pod, step: Step, cause: &anyhow::Error, error: String) {
+        let blame = Blame::of(pod, cause);
         let key = (uid(pod).to_owned(), step);
-        let state = &mut *self.0.lock();
-        if let Some(record) = state.records.get_mut(&key)
-            && record.failure.blame == blame
-        {
-            if !record.keeps_failing && record.since.elapsed() >= PERSISTENCE {
-                record.keeps_failing = true;
-                state.symptoms += 1;
-            }
-            return;
+        let State { records, symptoms, .. } = &mut *self.0.lock();
+        if records.get(&key).is_some_and(|record| record.failure.blame != blame) {
+            records.remove(&key);
         }
 
-        let failure = PodFailure { namespace: namespace(pod).to_owned(), pod: full_name(pod), blame, error };
-        state
-            .records
-            .insert(key, Record { failure, since: Instant::now(), keeps_failing: false, is_refuted: false });
+        let record = records.entry(key).or_insert_with(|| Record {
+            failure: PodFailure {
+                namespace: namespace(pod).to_owned(),
+                pod: full_name(pod),
+                blame,
+                error,
+                errno: cause.downcast_ref::<NodeIoError>().and_then(|cause| cause.error.raw_os_error()),
+                only_class: None,
+            },
+            since: Instant::now(),
+            keeps_failing: false,
+            class: qos_class(pod),
+            standing: Standing::Unchallenged,
+        });
+        if record.standing == Standing::Doubted {
+            record.standing = Standing::OnlyItsClass;
+        }
+
+        // A request that has timed out has already failed for minutes.
+        let has_timed_out = matches!(cause.downcast_ref(), Some(cri::Error::Deadline(_)));
+        if !record.keeps_failing && (has_timed_out || record.since.elapsed() >= PERSISTENCE) {
+            record.keeps_failing = true;
+            *symptoms += 1;
+        }
     }
 
-    /// A new sandbox shows that the node can do everything that the failing pods lack.
+    /// A new sandbox shows that the node can do everything that the failing pods of its class lack.
     pub(crate) fn record_sandbox(&self, pod: &Pod) {
         if is_host_network(pod) {
             return;
         }
 
+        let class = qos_class(pod);
         let mut state = self.0.lock();
         state.started_pods += 1;
         for record in state.records.values_mut() {
-            record.is_refuted = true;
+            if record.class == class {
+                record.standing = Standing::Refuted;
+            } else if record.standing == Standing::Unchallenged {
+                record.standing = Standing::Doubted;
+            }
         }
     }
 
@@ -296,10 +341,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failure_counts_once_it_lasts_and_until_another_pod_starts() {
+    async fn a_failure_counts_once_it_lasts_and_until_another_pod_of_its_class_starts() {
         let evidence = PodEvidence::default();
         let failing = pod("a", &json!({}));
-        let fail = || evidence.record_failure(&failing, Step::SetUp, Blame::Node, "full".to_owned());
+        let full = NodeIoError::during("create", "/a")(ErrorKind::StorageFull.into()).into();
+        let fail = || evidence.record_failure(&failing, Step::SetUp, &full, "full".to_owned());
 
         fail();
         fail();
@@ -313,7 +359,13 @@ mod tests {
         evidence.record_sandbox(&pod("b", &json!({"hostNetwork": true})));
         assert_eq!(evidence.failures().len(), 1);
 
-        evidence.record_sandbox(&pod("c", &json!({})));
+        let burstable = json!({"containers": [{"name": "main", "resources": {"requests": {"cpu": "1"}}}]});
+        evidence.record_sandbox(&pod("c", &burstable));
+        assert!(evidence.failures().is_empty());
+        fail();
+        assert_eq!(evidence.failures()[0].only_class, Some("BestEffort"));
+
+        evidence.record_sandbox(&pod("d", &json!({})));
         fail();
         assert!(evidence.failures().is_empty());
     }

@@ -28,6 +28,8 @@ pub struct SelfTestLink {
 pub struct PodSettings {
     /// The cgroup for the test's sandboxes, beside those of pods. The test creates and removes it.
     pub cgroup_parent: String,
+    /// The cgroups above those of pods, each with the QoS class that it holds. The first holds all.
+    pub parent_cgroups: [(Option<&'static str>, String); 3],
     /// The node's cgroups, with the runtime's driver.
     pub cgroups: Groups,
     /// For reading their limits.

@@ -23,6 +23,7 @@ mod high_availability;
 mod host_changes;
 mod import;
 mod k3s_volumes;
+mod kubelet_access;
 mod load_balancers;
 mod local_storage;
 mod logging;

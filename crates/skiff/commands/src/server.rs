@@ -35,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::flags::ServerFlags;
+use crate::kubelet_access::KubeletAccess;
 use crate::node_process::AgentProcess;
 use crate::pod_encryption::{self, Choice};
 use crate::server_condition::ServerCondition;
@@ -96,6 +97,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         plan.shared.clone().publish(context.clone(), &plan.data_dir, plan.backend_source).await?,
     );
     components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
+
+    let (name, has_peers) = (plan.names.node_name.clone(), datastore.is_shared());
+    components.spawn_boxed(KubeletAccess { context: context.clone(), server: name, has_peers }.run());
 
     let connection = certificates.agent_connection();
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));

@@ -8,7 +8,8 @@ use anyhow::{Context as _, Result};
 use api_client::options::BaseContext;
 use api_client::{Api, Context};
 use api_machinery::clock::rfc3339;
-use k8s_openapi::api::core::v1::Node;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, NodeCondition};
 use kube::api::{Patch, PatchParams};
 use pod_rules::node_problems::SERVER_PROCESS_PROBLEM as CONDITION;
 use serde_json::json;
@@ -77,29 +78,44 @@ impl ServerCondition {
         }
     }
 
-    /// An empty message removes the condition.
     async fn publish(&self, client: &kube::Client, message: &str) -> Result<()> {
         let nodes = Api::<Node>::all(client.clone());
         // Without a Node, the server's log is the only place.
         let Some(node) = nodes.get_opt(&self.node).await? else { return Ok(()) };
-        let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
-        let stored = conditions.into_iter().find(|condition| condition.type_ == CONDITION);
+        let change = ConditionChange { kind: CONDITION, reason: "ProcessKeepsFailing", message };
+        Ok(change.apply(&nodes, &node, self.context.clock.now()).await?)
+    }
+}
 
-        let change = match stored {
+/// A change of a condition that a Node has only while it is true.
+pub struct ConditionChange<'a> {
+    pub kind: &'static str,
+    pub reason: &'static str,
+    /// An empty one removes the condition.
+    pub message: &'a str,
+}
+
+impl ConditionChange<'_> {
+    pub async fn apply(&self, nodes: &Api<Node>, node: &Node, now: Timestamp) -> kube::Result<()> {
+        let Self { kind, reason, message } = self;
+        let change = match find_condition(node, kind) {
             None if message.is_empty() => return Ok(()),
-            Some(_) if message.is_empty() => json!({"type": CONDITION, "$patch": "delete"}),
+            Some(_) if message.is_empty() => json!({"type": kind, "$patch": "delete"}),
             stored => {
-                let now = self.context.clock.now();
-                let since = stored.and_then(|stored| stored.last_transition_time).map_or(now, |time| time.0);
+                let since = stored.and_then(|stored| stored.last_transition_time.as_ref());
                 json!({
-                    "type": CONDITION, "status": "True", "reason": "ProcessKeepsFailing", "message": message,
-                    "lastHeartbeatTime": rfc3339(now), "lastTransitionTime": rfc3339(since),
+                    "type": kind, "status": "True", "reason": reason, "message": message,
+                    "lastHeartbeatTime": rfc3339(now), "lastTransitionTime": rfc3339(since.map_or(now, |time| time.0)),
                 })
             }
         };
 
+        let name = node.metadata.name.as_deref().unwrap_or_default();
         let patch = Patch::Strategic(json!({"status": {"conditions": [change]}}));
-        nodes.patch_status(&self.node, &PatchParams::default(), &patch).await?;
-        Ok(())
+        nodes.patch_status(name, &PatchParams::default(), &patch).await.map(drop)
     }
+}
+
+pub fn find_condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
+    node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }

@@ -301,6 +301,11 @@ impl Kubelet {
         let cni_config_dir = crate::paths::cni_config_dir_in(&self.config.data_dir);
         link.pod_settings.send_replace(Some(PodSettings {
             cgroup_parent: self.groups.self_test(),
+            parent_cgroups: [
+                (None, self.groups.kubepods()),
+                (Some("Burstable"), self.groups.burstable()),
+                (Some("BestEffort"), self.groups.best_effort()),
+            ],
             cgroups: cgroups.clone(),
             hierarchy: hierarchy.clone(),
             pod_dir: paths.pod_dir(crate::self_test_link::POD_DIRECTORY),

@@ -20,7 +20,7 @@ use crate::lifecycle::resize::limits_before_restart;
 use crate::lifecycle::restart_all::{awaits_restart, starting_round};
 use crate::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
-use crate::pod_evidence::{Blame, NodeIoError, Step};
+use crate::pod_evidence::{NodeIoError, Step};
 use crate::podspec::pod_limits;
 use crate::runtime_manager::{
     AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer,
@@ -435,14 +435,14 @@ impl PodWorker {
                 };
                 // Most failures here are of a missing ConfigMap or a volume's driver, which no self-test would explain.
                 if cause.is::<NodeIoError>() {
-                    evidence.record_failure(pod, Step::SetUp, Blame::of(pod, cause), error.to_string());
+                    evidence.record_failure(pod, Step::SetUp, cause, error.to_string());
                 } else {
                     evidence.forget(pod, Step::SetUp);
                 }
             }
             (Operation::Sandbox, Outcome::Plain(Ok(()))) => evidence.record_sandbox(pod),
             (Operation::Sandbox, Outcome::Plain(Err(error))) => {
-                evidence.record_failure(pod, Step::Sandbox, Blame::of(pod, error), error.to_string());
+                evidence.record_failure(pod, Step::Sandbox, error, error.to_string());
             }
             // A runtime reports a wrong command as it does its own faults, so only a self-test can tell them apart.
             (Operation::Start(name), Outcome::Started { result: Err(waiting), .. }) => {

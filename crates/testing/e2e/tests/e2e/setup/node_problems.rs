@@ -4,6 +4,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::self_test::{make_breakable_with, wait_for_conditions, wait_until_passed};
 use crate::harness::machine::{Cluster, Form, until};
+use crate::harness::neighbour::Neighbour;
 use crate::harness::runtime::Runtime;
 use crate::operations::stalls::wait_for_explanation;
 
@@ -40,6 +41,11 @@ fn wait_until_service_works(cluster: &Cluster, after: &str) {
 
 fn wait_for_taints(cluster: &Cluster, expected: &str) {
     cluster.wait_for(60, "node skiff-node", ".spec.taints[*].key", |keys| keys == expected);
+}
+
+/// Tests that symptoms ask for are minutes apart.
+fn wait_for_message(cluster: &Cluster, phrase: &str) {
+    cluster.wait_for(240, "node skiff-node", ".status.conditions[*].message", |all| all.contains(phrase));
 }
 
 fn repeat_self_test(cluster: &Cluster) {
@@ -177,5 +183,46 @@ fn a_self_test_that_never_finishes_is_reported() {
     wait_for_taints(&cluster, "skiff.dev/pods-cannot-start");
 
     cluster.inside(&format!("rm {switch}"));
+    wait_for_conditions(&cluster, "skiff-node", "Ready");
+}
+
+#[test]
+fn a_node_notices_between_its_tests_what_breaks_running_pods() {
+    let cluster = Cluster::start("between-tests", Form::Server);
+    let _router = Neighbour::connect(&cluster, "router", "172.30.0.1");
+    run_pod(&cluster, "resident");
+    repeat_self_test(&cluster);
+    wait_until_passed(&cluster.data(), "a pod reaches 172.30.0.1, outside of the machine");
+
+    // The class has no pod, so a failure of this test leaves nothing frozen. The second path is that of cgroup v2.
+    let freeze = |v1: &str, v2: u8| {
+        let class = format!("skiff-{}/kubepods/burstable", cluster.name());
+        cluster.inside(&format!(
+            "if cd /sys/fs/cgroup/freezer; then mkdir -p {class} && echo {v1} >{class}/freezer.state; \
+             else echo {v2} >/sys/fs/cgroup/{class}/cgroup.freeze; fi"
+        ));
+    };
+    cluster.inside("nft 'table inet wall { chain input { type filter hook input priority 0; tcp dport 10250 reject; }; }'");
+    freeze("FROZEN", 1);
+    cluster.wait_for(240, "node skiff-node", ".status.conditions[*].type", |types| {
+        types.contains("KubeletUnreachable")
+    });
+    wait_for_explanation(&cluster, "node/skiff-node", "is frozen, so Burstable pods neither run nor start");
+    wait_for_explanation(&cluster, "node/skiff-node", "Allow TCP port 10250");
+    wait_for_taints(&cluster, "");
+
+    // The kernel announces no change of this sysctl, and the pod has no probe.
+    cluster.inside("sysctl -w net.ipv4.conf.skiff-pods.arp_ignore=8");
+    cluster.inside("for pid in $(pgrep -f 'http[d] -f'); do nsenter -t $pid -n ip neigh flush all; done");
+    wait_for_message(&cluster, "a pod does not reach DNS");
+
+    freeze("THAWED", 0);
+    cluster.inside("sysctl -w net.ipv4.conf.skiff-pods.arp_ignore=0 && nft delete table inet wall");
+    cluster.inside(
+        "nft 'table ip wall { chain forward { type filter hook forward priority 0; oifname node0 drop; }; }'",
+    );
+    wait_for_message(&cluster, "a pod does not reach 172.30.0.1");
+
+    cluster.inside("nft delete table ip wall");
     wait_for_conditions(&cluster, "skiff-node", "Ready");
 }

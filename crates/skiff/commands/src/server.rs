@@ -98,9 +98,6 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     );
     components.spawn_boxed(control_plane_vip::run(plan.vip, plan.listen.port(), context.clone()));
 
-    let (name, has_peers) = (plan.names.node_name.clone(), datastore.is_shared());
-    components.spawn_boxed(KubeletAccess { context: context.clone(), server: name, has_peers }.run());
-
     let connection = certificates.agent_connection();
     let accept: rotation::ReloadHook = Box::new(move |pki| token.accept(pki));
     let renewal = rotation::run(certificates, context.clone(), datastore.store(), server.clone(), accept);
@@ -569,6 +566,13 @@ impl ServerConfig {
         let run = move |context| scheduler::run(context, settings.clone());
         let embedded = embedded.with_default_listener(scheduler::options::PORT, self.data_dir.join(CA));
         components.spawn_boxed(embedded.run(scheduler, scheduler::options::NAME, id, run));
+
+        let access = KubeletAccess {
+            context: context(apiserver::loopback::identity()),
+            server: self.names.node_name.clone(),
+            has_peers: leader_elect,
+        };
+        components.spawn_boxed(access.run());
 
         let settings = self.service_lb.clone();
         let run = move |context| service_lb::run(context, settings.clone());

@@ -37,6 +37,8 @@ use crate::{identity, passphrases, unsealed};
 const CLOCK_INTERVAL: Duration = Duration::from_mins(5);
 /// The delay after a failed snapshot, unless the next one is due earlier.
 const RETRY_DELAY: Duration = Duration::from_mins(10);
+/// A step of a snapshot that takes longer is reported, since it holds up all later ones.
+const STALL_TIMEOUT: Duration = Duration::from_hours(1);
 /// The most streams at once, and how long one may stall.
 const MAX_DUMPS: usize = 2;
 const DUMP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -64,6 +66,19 @@ impl StepReporter {
     fn new(step: &'static str, problem: ProblemReporter) -> Self {
         FAILURES.with([step]).add(0);
         Self { step, problem }
+    }
+
+    /// Runs the step. One that hangs, as on a lost share, never gets to report a failure.
+    async fn watch<T>(&self, step: impl Future<Output = T>) -> T {
+        let mut step = Box::pin(step);
+        if let Ok(outcome) = tokio::time::timeout(STALL_TIMEOUT, &mut step).await {
+            return outcome;
+        }
+        self.report(
+            Err(anyhow::anyhow!("it has not finished within an hour")),
+            "a scheduled snapshot is stalled",
+        );
+        step.await
     }
 
     fn report(&self, outcome: Result<()>, failure: &str) {
@@ -258,7 +273,7 @@ impl Scheduler {
                 continue;
             }
 
-            let saved = save_from_store(&self.installation, &self.name, &store).await;
+            let saved = saving.watch(save_from_store(&self.installation, &self.name, &store)).await;
             last_attempt = clock.now();
             retry_at = if saved.is_err() { last_attempt.checked_add(RETRY_DELAY).ok() } else { None };
 
@@ -268,7 +283,7 @@ impl Scheduler {
                     saving.problem.set(None);
                     LAST_SUCCESS.with([]).set(last_attempt.as_second() as f64);
                     // Not retried: each retry would push an older snapshot out of the directory.
-                    let uploaded = self.upload(saved).await;
+                    let uploaded = uploading.watch(self.upload(saved)).await;
                     uploading.report(uploaded, "failed to upload a snapshot or to remove old ones");
                 }
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Informer, Selection};
+use api_client::problem::REPEAT_INTERVAL;
 use api_client::selector;
 use api_client::{Api, Context};
 use futures::stream::{FuturesUnordered, StreamExt as _};
@@ -54,12 +55,16 @@ pub(crate) async fn follow(
         informers.iter().map(|(_, informer)| informer.synced()).collect();
     let events = Recorder::new(context, "cluster-dns", None);
     let mut reported_versions: BTreeMap<&str, Option<String>> = BTreeMap::new();
+    let mut has_problems = false;
     loop {
-        tokio::select! {
-            () = changed.notified() => {}
-            Some(()) = first_lists.next() => {}
-        }
+        let is_repetition = tokio::select! {
+            () = changed.notified() => false,
+            Some(()) = first_lists.next() => false,
+            // Events expire, and `skiff why` knows of a skipped entry only from them.
+            () = tokio::time::sleep(REPEAT_INTERVAL), if has_problems => true,
+        };
 
+        has_problems = false;
         let mut parser = Parser::new(domain, own_addresses);
         for (name, informer) in &informers {
             let has_synced = informer.has_synced();
@@ -72,7 +77,8 @@ pub(crate) async fn follow(
 
             let Some(config_map) = config_map else { continue };
             let version = config_map.metadata.resource_version.clone();
-            if reported_versions.insert(*name, version.clone()) == Some(version) {
+            has_problems |= !problems.is_empty();
+            if reported_versions.insert(*name, version.clone()) == Some(version) && !is_repetition {
                 continue;
             }
 
@@ -80,6 +86,9 @@ pub(crate) async fn follow(
                 tracing::warn!(config_map = *name, ?problem, "skipping an invalid DNS setting");
                 events.event(&reference(&*config_map), EventType::Warning, "InvalidDNSConfig", problem);
             }
+        }
+        if is_repetition {
+            continue;
         }
         desired.send_modify(|desired| desired.settings = Some(Arc::new(settings.clone())));
 

@@ -213,6 +213,9 @@ async fn run_skiff(
         &address,
         "--cgroup-root",
         &cgroup,
+        // `skiff why` gives other advice for such a node.
+        "--node-label",
+        "skiff.dev/local-cluster=true",
     ];
 
     let mut command = vec![PROGRAM.to_owned()];

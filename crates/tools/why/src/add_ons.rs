@@ -1,17 +1,16 @@
 //! What the resources of common add-ons say beyond the usual conditions, and what they depend on: Flux, external-secrets,
-//! Longhorn, Cilium, volume snapshots and system-upgrade-controller.
+//! Longhorn, volume snapshots and system-upgrade-controller.
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::conditions::{condition, condition_cause, failing_condition};
+use crate::conditions::{condition, failing_condition};
 use crate::evidence::Request;
 use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::text::Quoted;
 
-const CILIUM: &str = "cilium.io";
 const EXTERNAL_SECRETS: &str = "external-secrets.io";
 const FLUX_HELM: &str = "helm.toolkit.fluxcd.io";
 const FLUX_KUSTOMIZE: &str = "kustomize.toolkit.fluxcd.io";
@@ -20,29 +19,9 @@ const LONGHORN: &str = "longhorn.io";
 const SNAPSHOTS: &str = "snapshot.storage.k8s.io";
 const UPGRADE: &str = "upgrade.cattle.io";
 
-/// The group, type and status of conditions that mean a failure only in that group.
-const FAILURES: [(&str, &str, &str); 11] = [
-    (CILIUM, "Valid", "False"),
-    (CILIUM, "cilium.io/PoolConflict", "True"),
-    (CILIUM, "cilium.io/NoMatchingNode", "True"),
-    (CILIUM, "cilium.io/MissingPeerConfigs", "True"),
-    (CILIUM, "cilium.io/MissingAuthSecret", "True"),
-    (LONGHORN, "Scheduled", "False"),
-    (LONGHORN, "MountPropagation", "False"),
-    (LONGHORN, "RequiredPackages", "False"),
-    (LONGHORN, "TooManySnapshots", "True"),
-    (UPGRADE, "LatestResolved", "False"),
-    (UPGRADE, "Validated", "False"),
-];
-
 /// The object's own further causes, and placeholders for what it depends on.
 pub fn causes(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Cause> {
-    let conditions = object.array_at("/status/conditions");
-    let is_failure =
-        |found: &&Value| FAILURES.contains(&(group, found.str_field("type"), found.str_field("status")));
-    let mut causes: Vec<Cause> = conditions.iter().filter(is_failure).map(condition_cause).collect();
-
-    causes.extend(match (group, object.str_field("kind")) {
+    match (group, object.str_field("kind")) {
         (FLUX_HELM | FLUX_KUSTOMIZE | FLUX_SOURCE, _) => flux(snapshot, group, object),
         (EXTERNAL_SECRETS, "ExternalSecret") => external_secret(snapshot, object),
         (EXTERNAL_SECRETS, "SecretStore" | "ClusterSecretStore") => {
@@ -56,8 +35,7 @@ pub fn causes(snapshot: &ClusterSnapshot, group: &str, object: &Value) -> Vec<Ca
         }
         (UPGRADE, "Plan") => upgrade_plan(snapshot, object),
         _ => Vec::new(),
-    });
-    causes
+    }
 }
 
 fn is_ready(object: &Value) -> bool {
@@ -295,15 +273,11 @@ fn volume_snapshot(snapshot: &ClusterSnapshot, object: &Value) -> Vec<Cause> {
 
 fn upgrade_plan(snapshot: &ClusterSnapshot, plan: &Value) -> Vec<Cause> {
     // It is also incomplete while it works, or waits for its window.
-    let is_incomplete = |found: &&Value| found["type"] == "Complete" && found["status"] == "False";
-    let Some(incomplete) = plan.array_at("/status/conditions").iter().find(is_incomplete) else {
+    if condition(plan, "Complete", "False").is_none() {
         return Vec::new();
-    };
-    let mut causes = Vec::new();
-    if incomplete["reason"] == "JobFailed" {
-        causes.push(condition_cause(incomplete));
     }
 
+    let mut causes = Vec::new();
     for job in snapshot.jobs.iter().map(|job| &job.metadata) {
         let label = job.labels.as_ref().and_then(|labels| labels.get("upgrade.cattle.io/plan"));
         if label.is_some_and(|name| name == meta::name(plan)) {

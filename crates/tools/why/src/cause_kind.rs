@@ -44,4 +44,45 @@ pub enum CauseKind {
     UnsetVariable,
     /// A Secret's value ends with a newline.
     SecretNewline,
+    /// A condition reports a failure.
+    FailingCondition,
+    /// Another field of the status does, such as the phase.
+    FailedState,
+    /// A warning event, whose cause is not known to be over.
+    WarningEvent,
+    /// A deletion does not finish.
+    StuckDeletion,
+    /// An object that is referred to does not exist. A Secret has its own kind.
+    MissingObject,
+    /// The latest revision of a Helm release has failed.
+    FailedRelease,
+    /// A Helm release is locked by a revision that is not finished.
+    LockedRelease,
+    /// A scheduled run, backup or refresh has not happened.
+    MissedSchedule,
+    /// A certificate is not being issued or renewed.
+    MissedRenewal,
+    /// A certificate expires soon.
+    ExpiringCertificate,
+    /// A certificate has expired, or is unusable for another reason.
+    InvalidCertificate,
+    /// A container was killed for lack of memory.
+    OutOfMemory,
+    /// An image cannot be pulled.
+    UnavailableImage,
+    /// One of Skiff's components keeps reporting a problem of its machine.
+    LastingProblem,
+    /// A node at one end of a connection reports a problem.
+    NodeOnRoute,
+    /// A webhook that cannot be called would refuse the remedy.
+    RefusedRemedy,
+    /// Some objects could not be examined.
+    NotExamined,
+}
+
+impl CauseKind {
+    /// Whether an object with such a problem may well go on serving.
+    pub(crate) fn spares_service(self) -> bool {
+        matches!(self, Self::WarningEvent | Self::MissedRenewal | Self::ExpiringCertificate)
+    }
 }

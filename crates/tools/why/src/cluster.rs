@@ -1,9 +1,9 @@
 //! Problems of the cluster itself, which belong to no workload: failed health checks, lasting problems that its machines
-//! report as events, clocks that are wrong, and nodes of a release that the server does not support.
+//! report as events, clocks that are wrong, a CA that expires, and nodes of a release that the server does not support.
 
 use std::collections::BTreeMap;
 
-use api_client::problem::{self, Problem};
+use api_client::problem;
 use api_machinery::clock::Clock;
 use api_machinery::release;
 use api_machinery::value_ext::ValueExt;
@@ -11,7 +11,11 @@ use k8s_openapi::jiff::{SignedDuration, Timestamp};
 use kube::Client;
 use serde_json::Value;
 
+use crate::cause_kind::CauseKind;
+use crate::certificate::{self, Notice};
+use crate::evidence::Request;
 use crate::explanation::{Cause, Explanation, PROBLEM};
+use crate::lasting_problems::{self, LastingProblem};
 use crate::reader;
 use crate::requests::{self, Error};
 use crate::text::{Quoted, Text};
@@ -26,67 +30,17 @@ const STORE_CHECK: &str = "etcd ";
 const STORE_DISK_CHECK: &str = "storage-disk ";
 /// Certificates and tokens are valid from five minutes before they are issued.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
+/// Replacing a CA takes planning.
+const CA_NOTICE: Notice = Notice { days: 90, is_renewed: false };
 
-struct LastingProblem {
-    problem: Problem,
-    what: &'static str,
-    fix: &'static str,
-}
-
-const LASTING_PROBLEMS: [LastingProblem; 8] = [
-    LastingProblem {
-        problem: problem::POD_PIDS_EXHAUSTED,
-        what: "its pods cannot start processes or threads",
-        fix: "Delete the pod that leaks them. To cap each pod, set podPidsLimit in the kubelet's configuration.",
-    },
-    LastingProblem {
-        problem: problem::SNAPSHOT_FAILED,
-        what: "its server cannot take scheduled snapshots",
-        fix: "Free space in the snapshot directory, or change --etcd-snapshot-dir. The server tries again within ten minutes.",
-    },
-    LastingProblem {
-        problem: problem::SNAPSHOT_UPLOAD_FAILED,
-        what: "its server cannot upload snapshots or remove old ones",
-        fix: "Check the --etcd-s3-* flags of that server, and restart it if you change them. `skiff snapshot save` tries them at once.",
-    },
-    LastingProblem {
-        problem: problem::REPOSITORY_SNAPSHOT_FAILED,
-        what: "its server cannot keep snapshots of the cluster in the volume repository",
-        fix: "If the message says that this cluster only reads the repository, that is right for a rehearsal: take it over only if \
-              the other cluster is gone for good. Otherwise check the repository of --volume-backup-repository. The server tries \
-              again within ten minutes, and with each backup.",
-    },
-    LastingProblem {
-        problem: problem::BACKUPS_UNSEALED,
-        what: "its backups have no passphrase, so a snapshot in S3 gives away all Secrets, and the key of volume backups is lost \
-               with the servers",
-        fix: "Keep a copy of the passphrase elsewhere, give all servers the same one, and restart them. To create it, run there: \
-              mkdir -p /etc/skiff/config.yaml.d && (umask 077; set -C; head -c 32 /dev/urandom | base64 >/etc/skiff/snapshot-passphrase) \
-              && echo 'etcd-snapshot-passphrase-file: /etc/skiff/snapshot-passphrase' >/etc/skiff/config.yaml.d/passphrase.yaml",
-    },
-    LastingProblem {
-        problem: problem::UNSEALED_SNAPSHOTS,
-        what: "its bucket still has plain-text snapshots, which give away all Secrets and the CA's key",
-        fix: "If others could read the bucket, also rotate the CA, the service account key and the Secrets. To replace those \
-              snapshots with a sealed one, run there: skiff snapshot save && skiff snapshot delete --unsealed",
-    },
-    LastingProblem {
-        problem: problem::PASSPHRASES_DIFFER,
-        what: "its snapshots cannot be restored with the passphrase of these servers",
-        fix: "Copy one server's --etcd-snapshot-passphrase-file to all others, and keep a copy of it elsewhere. Earlier snapshots \
-              still need the passphrases that you replace, so keep those too.",
-    },
-    LastingProblem {
-        problem: problem::NODE_DELETED,
-        what: "it was deleted, but its kubelet still runs",
-        fix: "To register it again, restart Skiff on that machine; an agent needs a valid token. To retire the machine, run there: skiff uninstall",
-    },
-];
-
-/// Explains the cluster's own problems. What the user may not read is left out, since most users may not.
-pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanation> {
+/// Explains the cluster's own problems. `namespace` is one that the user may read.
+pub async fn problems(
+    client: &Client,
+    namespace: Option<&str>,
+    unseen: &mut Vec<Unseen>,
+) -> Vec<Explanation> {
     let mut note_failure = |what: &'static str, error: Error| {
-        if !error.is_not_found() && !error.is_forbidden() {
+        if !error.is_not_found() {
             unseen.push(Unseen::failed(what, &error));
         }
     };
@@ -100,8 +54,16 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
         return found;
     }
 
-    let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
+    // Every namespace has a copy of the cluster's CA.
     let now = Clock::system().now();
+    if let Some(request) = Request::get("v1/configmaps", namespace.unwrap_or("default"), "kube-root-ca.crt") {
+        match requests::read(client, request.path()).await {
+            Ok(config_map) => found.extend(expiring_authority(&config_map, now).and_then(of_api_server)),
+            Err(error) => note_failure("the cluster's CA", error),
+        }
+    }
+
+    let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
     for (path, what) in [(NODE_EVENTS, "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
         let list = match requests::read(client, path).await {
             Ok(list) => list,
@@ -129,6 +91,17 @@ pub async fn problems(client: &Client, unseen: &mut Vec<Unseen>) -> Vec<Explanat
 
     found.extend(by_node.into_iter().filter_map(|(node, causes)| explanation("Node", &node, causes)));
     found
+}
+
+/// Servers and nodes renew their own certificates, but none outlasts the CA, which only an administrator replaces.
+fn expiring_authority(config_map: &Value, now: Timestamp) -> Option<Cause> {
+    let bundle = certificate::parse(config_map["data"].str_field("ca.crt").as_bytes());
+    let cause = certificate::newest(&bundle)?.expiry_cause(now, &"the cluster's CA".into(), CA_NOTICE)?;
+    Some(
+        cause.fix(
+            "On a server, replace it with `skiff certificate rotate-ca`. Users then need new kubeconfigs.",
+        ),
+    )
 }
 
 /// Whether the store is among the problems. Every further read would then wait for it.
@@ -218,8 +191,7 @@ fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
 
     let mut found = Vec::new();
     for (&(node, reason), (time, event)) in &newest {
-        let known = LASTING_PROBLEMS.iter().find(|known| known.problem.reason == reason);
-        let Some(LastingProblem { problem, what, fix }) = known else { continue };
+        let Some(LastingProblem { problem, what, fix }) = lasting_problems::find(reason) else { continue };
 
         // One repetition may be lost.
         let is_repeated = time.duration_until(now).unsigned_abs() < problem::REPEAT_INTERVAL * 5 / 2;
@@ -228,7 +200,8 @@ fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
             .is_some_and(|(ended, end)| (ended, revision(end)) >= (time, revision(event)));
         if is_repeated && !is_resolved {
             let message = Quoted::new(event["message"].str_or_empty());
-            found.push((node, Cause::new(text!("{}: {}", Text::from(*what), message)).fix(*fix)));
+            let cause = Cause::new(text!("{}: {}", Text::from(*what), message));
+            found.push((node, cause.of_kind(CauseKind::LastingProblem).fix(*fix)));
         }
     }
     found

@@ -4,21 +4,24 @@ use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
 use anyhow::{Result, bail};
+use api_machinery::clock::Clock;
 use api_machinery::terminal;
 use clap::{Args, ValueEnum};
 use futures::future::LocalBoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
 
+use crate::certificate::{self, Notice};
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
-use crate::query::{ObjectQuery, explain_object, explain_problems_and_notes};
+use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, explain_problems_and_notes};
 use crate::reach::explain_connection;
 use crate::requests::{self, Error};
 use crate::tree::{brief_note, print_list};
 use crate::unseen::merge_forbidden;
 
-const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: journalctl -u skiff-server\n\
+const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: `journalctl -u skiff-server` on its machine, or \
+    `skiff cluster export-logs` for a local cluster.\n\
     One of several servers serves nothing after its start until etcd has a quorum. Start the other servers; if a majority is \
     lost for good, run `skiff snapshot save` and `skiff etcd reset`, which may lose the newest writes.";
 
@@ -66,6 +69,7 @@ pub fn run(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> LocalBoxFuture
 async fn explain_and_print(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -> Result<()> {
     let session = flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
     let output = if flags.object.is_empty() {
+        warn_of_own_certificate(&session);
         report_problems(&session, &flags).await
     } else {
         report_object(&session, &flags).await
@@ -77,6 +81,20 @@ async fn explain_and_print(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -
             bail!("cannot reach {}: {error}\n{UNREACHABLE_REMEDY}", session.address)
         }
         Err(error) => Err(error.into()),
+    }
+}
+
+/// Nothing renews a kubeconfig that has been copied from the server.
+fn warn_of_own_certificate(session: &Session) {
+    // A user with a token or a plugin has none.
+    let Ok((pem, _)) = session.config.certificate() else { return };
+    let label = "the certificate in your kubeconfig".into();
+    let notice = Notice { days: 15, is_renewed: true };
+
+    let chain = certificate::parse(&pem);
+    if let Some(cause) = chain.first().and_then(|own| own.expiry_cause(Clock::system().now(), &label, notice))
+    {
+        eprintln!("Note: {}. Get a new kubeconfig.", cause.what.line());
     }
 }
 
@@ -114,7 +132,7 @@ async fn report_object(session: &Session, flags: &WhyFlags) -> Result<String, Er
 async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, Error> {
     let client = &session.client;
     let namespace = if flags.all_namespaces { None } else { Some(session.namespace.as_str()) };
-    let (all, mut unseen) = explain_problems_and_notes(client, namespace).await?;
+    let (all, mut unseen) = explain_problems_and_notes(client, namespace, MAX_OTHER_BYTES_IN_COMMAND).await?;
     let (mut found, notes): (Vec<_>, Vec<_>) = all.into_iter().partition(Explanation::has_problem);
     for explanation in &mut found {
         explanation.select_cluster(&session.cluster_flags);
@@ -134,16 +152,22 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, 
         for note in notes.iter().filter_map(brief_note).take(MAX_NOTES) {
             eprintln!("{note}");
         }
+        if notes.len() > MAX_NOTES {
+            eprintln!("Note: {} more objects have notes.", notes.len() - MAX_NOTES);
+        }
     }
 
+    let extent = if unseen.is_empty() { "" } else { ", among what could be read" };
     Ok(match (flags.output, namespace) {
         (Output::Json, _) => {
             let items: Vec<Value> = found.iter().map(|one| one.to_object(&one.namespace)).collect();
-            terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items})) + "\n"
+            let unseen = Vec::from_iter(unseen.iter().map(|unseen| unseen.to_text().verbatim()));
+            terminal::json(&json!({"apiVersion": "v1", "kind": "List", "items": items, "unseen": unseen}))
+                + "\n"
         }
         _ if !found.is_empty() => print_list(found),
-        (_, Some(namespace)) => format!("No problems found in namespace {namespace}.\n"),
-        (_, None) => "No problems found.\n".to_owned(),
+        (_, Some(namespace)) => format!("No problems found in namespace {namespace}{extent}.\n"),
+        (_, None) => format!("No problems found{extent}.\n"),
     })
 }
 

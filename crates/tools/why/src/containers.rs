@@ -5,6 +5,7 @@ use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
+use crate::cause_kind::CauseKind;
 use crate::explanation::Cause;
 use crate::log_causes::{causes_from_log, hidden_failures};
 use crate::log_lines::mentions;
@@ -14,7 +15,7 @@ use crate::remedy::Effect;
 use crate::snapshot::{event_text, format_seconds, uses_pvc};
 use crate::subject::ContainerSubject;
 use crate::text::{Quoted, Text};
-use crate::{changes, devices, hints, images, nodes, sources};
+use crate::{changes, devices, hints, images, nodes, oom_kills, sources};
 
 /// An init container that runs for longer is probably stuck.
 const MAX_INIT_SECONDS: i64 = 600;
@@ -30,7 +31,9 @@ const HUNG_PATH_FIX: &str = "Wake or repair the server or disk that the node has
 /// Upstream's words for a hostPath that is missing or of another type.
 const HOST_PATH: &str = "hostPath type check";
 const HOST_PATH_FIX: &str = "If a disk or device belongs at that path on the node, bring it back: a new directory would be empty. \
-    Otherwise create the path, or change the hostPath's type. A local cluster's nodes do not see your own files.";
+    Otherwise create the path, or change the hostPath's type.";
+const LOCAL_HOST_PATH_FIX: &str = "The nodes of a local cluster do not see your own files. Share the directory with \
+    `skiff cluster update --volume`, or change the hostPath's type.";
 
 /// A part of the message about a volume, and what helps. The first match applies.
 const VOLUME_FIXES: [(&str, &str); 8] = [
@@ -83,6 +86,10 @@ pub fn causes(container: &ContainerSubject<'_>) -> Vec<Cause> {
     }
 }
 
+fn host_path_fix(container: &ContainerSubject<'_>) -> &'static str {
+    if container.pod.snapshot.is_local_cluster() { LOCAL_HOST_PATH_FIX } else { HOST_PATH_FIX }
+}
+
 /// After a reboot, a container keeps its last exit for as long as the pod's volumes cannot be set up again.
 fn failed_mount_since(container: &ContainerSubject<'_>, exit: &Value) -> Option<Cause> {
     let pod = container.pod;
@@ -107,7 +114,7 @@ fn failed_creation(container: &ContainerSubject<'_>) -> Option<Cause> {
     }
 
     if text.contains(HOST_PATH) {
-        return Some(Cause::new(text!("it waits for a volume: {}", text)).fix(HOST_PATH_FIX));
+        return Some(Cause::new(text!("it waits for a volume: {}", text)).fix(host_path_fix(container)));
     }
     let fix = devices::runtime_fix(container.event("Error: ")?.message.as_deref()?)?;
     Some(Cause::new(text!("it cannot be created again: {}", text)).fix(fix))
@@ -133,7 +140,7 @@ fn waiting_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) 
             Cause::new(text!("it waits for a volume: {}", Quoted::new(message))).fix(HUNG_PATH_FIX)
         }
         "CreateContainerConfigError" if message.contains(HOST_PATH) => {
-            Cause::new(text!("it waits for a volume: {}", Quoted::new(message))).fix(HOST_PATH_FIX)
+            Cause::new(text!("it waits for a volume: {}", Quoted::new(message))).fix(host_path_fix(container))
         }
         "CreateContainerConfigError" if devices::runtime_fix(message).is_some() => {
             start_error(container, message)
@@ -217,8 +224,10 @@ fn setup_failure(container: &ContainerSubject<'_>, event: &Event) -> Cause {
 
     let is_about_volume = matches!(event.reason.as_deref(), Some("FailedMount" | "FailedAttachVolume"));
     match VOLUME_FIXES.iter().find(|(part, _)| text.contains(part)) {
-        Some((_, fix)) if is_about_volume && cause.because.is_empty() => cause.fix(*fix),
-        _ => cause,
+        _ if !is_about_volume || !cause.because.is_empty() => cause,
+        Some(&(HOST_PATH, _)) => cause.fix(host_path_fix(container)),
+        Some((_, fix)) => cause.fix(*fix),
+        None => cause,
     }
 }
 
@@ -350,8 +359,9 @@ fn out_of_memory(container: &ContainerSubject<'_>, limit: Option<&str>) -> Cause
 
     let limit = limit.map_or("the node has".into(), |limit| text!("its limit of {}", limit));
     Cause::new(text!("it was OOMKilled: it used more memory than {}", limit))
+        .of_kind(CauseKind::OutOfMemory)
         .because(because)
-        .fix("Raise resources.limits.memory, or reduce its memory use.")
+        .fix(oom_kills::FIX)
 }
 
 fn probe_cause(container: &ContainerSubject<'_>, probe: &Probe<'_>, log: &Log, start: &'static str) -> Cause {

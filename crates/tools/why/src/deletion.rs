@@ -6,6 +6,7 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::status;
 use serde_json::{Value, json};
 
+use crate::cause_kind::CauseKind;
 use crate::explanation::{Cause, Reference, merge_causes};
 use crate::helm_charts;
 use crate::local_volumes::stranded;
@@ -15,6 +16,8 @@ use crate::text::Quoted;
 
 /// A deletion that takes longer is stuck, even if no reason is known.
 const MAX_CLEANUP_SECONDS: i64 = 300;
+/// A controller that works has usually removed its finalizer by then.
+const FINALIZER_SECONDS: i64 = 10;
 
 /// Standard finalizers, and what each waits for.
 const STANDARD_FINALIZERS: [(&str, &str); 12] = [
@@ -85,11 +88,12 @@ pub fn pending_cause(
     // The timestamp is the end of the grace period, if there is one.
     let overdue_seconds = snapshot.seconds_since(&object["metadata"]["deletionTimestamp"]);
     let what = text!("its deletionTimestamp is {}", since);
-    Some(if overdue_seconds > MAX_CLEANUP_SECONDS {
+    let cause = if overdue_seconds > MAX_CLEANUP_SECONDS {
         Cause::new(what).because(because)
     } else {
         Cause::step(what, because)
-    })
+    };
+    Some(cause.of_kind(CauseKind::StuckDeletion))
 }
 
 fn finalizer_cause(
@@ -134,6 +138,11 @@ fn finalizer_cause(
     let cause = cause
         .because(vec![waiting])
         .fix("If that controller is permanently gone, remove the finalizer. What it would clean up is then left behind.");
+
+    let age = snapshot.seconds_since(&object["metadata"]["deletionTimestamp"]);
+    if (0..FINALIZER_SECONDS).contains(&age) && !snapshot.is_copy {
+        return Cause::new(cause.what).note();
+    }
     cause.command(Effect::MayFix, remedy::patch(object, &patch))
 }
 

@@ -41,6 +41,7 @@ pub(crate) struct Request {
 enum Format {
     Json,
     MetadataList,
+    Certificate,
     Text,
 }
 
@@ -71,6 +72,12 @@ impl Request {
         Some(log.with("container", container))
     }
 
+    /// The EndpointSlices of a Service.
+    pub fn endpoint_slices(namespace: &str, service: &str) -> Request {
+        Request::list("discovery.k8s.io/v1/endpointslices", namespace)
+            .with("labelSelector", &format!("kubernetes.io/service-name={service}"))
+    }
+
     pub fn path(&self) -> &str {
         &self.path
     }
@@ -86,6 +93,11 @@ impl Request {
         Request { format: Format::MetadataList, ..self }
     }
 
+    /// Keeps only the certificate of a Secret, in Base64. The API cannot leave out the key.
+    pub fn certificate_only(self) -> Request {
+        Request { format: Format::Certificate, ..self }
+    }
+
     pub fn needed_as(self, what: &'static str) -> Request {
         Request { needed_as: Some(what), ..self }
     }
@@ -94,6 +106,11 @@ impl Request {
         match self.format {
             Format::Json => requests::read(client, &self.path).await,
             Format::MetadataList => requests::list_metadata(client, &self.path).await,
+            Format::Certificate => {
+                let secret = requests::read(client, &self.path).await?;
+                // kube-webhook-certgen, which many charts use, has its own key.
+                Ok(secret["data"].get("tls.crt").unwrap_or(&secret["data"]["cert"]).clone())
+            }
             Format::Text => requests::read_text(client, &self.path).await.map(Value::from),
         }
     }
@@ -182,7 +199,7 @@ impl Evidence {
         }
 
         let skipped = Unseen::because(
-            "the logs and ports of all pods",
+            "all logs, ports and certificates",
             "there are too many; name a namespace or an object",
         );
         responses.insert(request.clone(), Err(Some(skipped)));

@@ -82,6 +82,8 @@ pub(crate) enum Reference {
     Object { resource: String, namespace: String, name: String },
     /// An object that only has to exist.
     Existing { resource: String, namespace: String, name: String },
+    /// The same, from a field of a kind without rules. It is dropped if its resource was guessed wrong.
+    Mentioned { resource: String, namespace: String, name: String },
     /// All objects of a resource in a namespace.
     All { resource: String, namespace: String },
     /// The Service of the admission webhook with this name.
@@ -181,6 +183,21 @@ impl Cause {
 
     pub(crate) fn blocks_change(&self) -> bool {
         self.kind == CauseKind::PendingChange || self.because.iter().any(Cause::blocks_change)
+    }
+
+    /// Whether it is a placeholder for an object of this name, or leads to one.
+    pub(crate) fn follows(&self, wanted: &str) -> bool {
+        match &self.reference {
+            Some(Reference::Object { name, .. } | Reference::Existing { name, .. }) => name == wanted,
+            _ => self.because.iter().any(|cause| cause.follows(wanted)),
+        }
+    }
+
+    /// Whether it is a problem that keeps the object from serving, unlike a certificate that has yet to expire.
+    pub(crate) fn stops_service(&self) -> bool {
+        self.is_problem()
+            && !self.kind.spares_service()
+            && (!self.is_summary() || self.because.iter().any(Cause::stops_service))
     }
 
     pub(crate) fn guess(self) -> Cause {
@@ -283,6 +300,18 @@ impl Cause {
     }
 }
 
+/// Whether a tree has a cause of this kind.
+pub(crate) fn has_kind(causes: &[Cause], kind: CauseKind) -> bool {
+    causes.iter().any(|cause| cause.kind == kind || has_kind(&cause.because, kind))
+}
+
+/// Whether a tree shows this message already. A quotation may have only its start.
+pub(crate) fn quotes(causes: &[Cause], message: &str) -> bool {
+    let start = message[..message.floor_char_boundary(200)].trim();
+    !start.is_empty()
+        && causes.iter().any(|cause| cause.what.contains(start) || quotes(&cause.because, start))
+}
+
 /// Merges causes that differ only in the objects concerned.
 pub(crate) fn merge_causes(causes: Vec<Cause>) -> Vec<Cause> {
     let mut merged: Vec<Cause> = Vec::new();
@@ -350,7 +379,7 @@ impl Explanation {
 
     /// A guess is never an outage.
     pub fn severity(&self) -> Severity {
-        if self.is_down && self.causes.iter().any(|cause| cause.is_problem() && !cause.is_guess) {
+        if self.is_down && self.causes.iter().any(|cause| cause.stops_service() && !cause.is_guess) {
             Severity::Outage
         } else if self.has_problem() {
             Severity::Problem

@@ -9,9 +9,11 @@ use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::jiff::Timestamp;
 use kube::Client;
+use kube::core::discovery::v2::APIGroupDiscovery;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::cause_kind::CauseKind;
 use crate::evidence::Evidence;
 use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
 use crate::pruning::{self, MAX_EXPLANATION_BYTES};
@@ -97,6 +99,7 @@ fn skipped(object: &Value) -> Explanation {
         MAX_NAMESPACE_PANICS
     ));
     let cause = cause
+        .of_kind(CauseKind::NotExamined)
         .fix("Name an object to have it explained.")
         .command(Effect::Inspects, remedy::suggest(Verb::Explain, object));
     Explanation { state: "was not examined".into(), causes: vec![cause], ..Explanation::about(object) }
@@ -105,7 +108,8 @@ fn skipped(object: &Value) -> Explanation {
 /// Replaces placeholders. Reads everything at most once.
 pub struct Follower<'a> {
     client: &'a Client,
-    resources: BTreeMap<String, ResourcePath>,
+    /// Read when the first reference needs it.
+    groups: Option<Vec<APIGroupDiscovery>>,
     snapshots: BTreeMap<String, Arc<ClusterSnapshot>>,
     pub evidence: Arc<Evidence>,
     /// The causes behind each reference, or why they are unknown.
@@ -119,7 +123,7 @@ impl<'a> Follower<'a> {
     pub fn new(client: &'a Client) -> Self {
         Self {
             client,
-            resources: BTreeMap::new(),
+            groups: None,
             snapshots: BTreeMap::new(),
             evidence: Arc::default(),
             followed: BTreeMap::new(),
@@ -272,7 +276,8 @@ impl<'a> Follower<'a> {
     async fn look_up(&mut self, reference: &Reference) -> Result<Vec<Cause>, Error> {
         match reference {
             Reference::Object { resource, namespace, name }
-            | Reference::Existing { resource, namespace, name } => {
+            | Reference::Existing { resource, namespace, name }
+            | Reference::Mentioned { resource, namespace, name } => {
                 if name.is_empty() {
                     return Ok(Vec::new());
                 }
@@ -283,10 +288,17 @@ impl<'a> Follower<'a> {
                     ]);
                 }
 
-                let resource_path = self.locate(resource, namespace).await?;
+                let resource_path = match self.locate(resource, namespace).await {
+                    Err(Error::NoSuchKind(_) | Error::Name(..))
+                        if matches!(reference, Reference::Mentioned { .. }) =>
+                    {
+                        return Ok(Vec::new());
+                    }
+                    located => located?,
+                };
                 let path = resource_path.object(namespace, name);
                 let read = match reference {
-                    Reference::Existing { .. } => {
+                    Reference::Existing { .. } | Reference::Mentioned { .. } => {
                         requests::read_metadata(self.client, &path).await.map(|_| None)
                     }
                     _ => requests::read(self.client, &path).await.map(Some),
@@ -297,7 +309,11 @@ impl<'a> Follower<'a> {
                             "{} does not exist",
                             object_label(&resource_path.kind, namespace, name)
                         ));
-                        Ok(vec![missing.fix("Create it, or correct the reference to it.")])
+                        Ok(vec![
+                            missing
+                                .of_kind(CauseKind::MissingObject)
+                                .fix("Create it, or correct the reference to it."),
+                        ])
                     }
                     read => Ok(self.problems(read?.as_slice()).await),
                 }
@@ -346,11 +362,11 @@ impl<'a> Follower<'a> {
 
     /// Also validates `namespace`, which comes from an object and goes into a URL.
     async fn locate(&mut self, resource: &str, namespace: &str) -> Result<ResourcePath, Error> {
-        if !self.resources.contains_key(resource) {
-            self.resources.insert(resource.to_owned(), reader::discover(self.client, resource).await?);
+        if self.groups.is_none() {
+            self.groups = Some(reader::list_groups(self.client).await?);
         }
 
-        let resource_path = self.resources[resource].clone();
+        let resource_path = reader::find_resource(self.groups.as_deref().unwrap_or_default(), resource)?;
         match names::is_dns1123_label(namespace).into_iter().next() {
             Some(problem) if resource_path.is_namespaced => Err(Error::Name(namespace.to_owned(), problem)),
             _ => Ok(resource_path),

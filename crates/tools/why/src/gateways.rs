@@ -11,6 +11,7 @@ use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
 use crate::ingresses::{self, Backend};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sources::{self, Kind, SECRET, SERVICE};
+use crate::tls;
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
 pub const HTTP_ROUTES: &str = "gateway.networking.k8s.io/v1/httproutes";
@@ -62,9 +63,35 @@ pub fn diagnose_gateway(snapshot: &ClusterSnapshot, gateway: &Value) -> Diagnosi
         causes.push(Cause::new("it has no address").fix("Check the Service of its controller.").note());
     }
 
+    for listener in gateway.array_at("/spec/listeners").iter().take(MAX_PARTS) {
+        let found = certificate_causes(snapshot, gateway, listener).into_iter();
+        let label = text!("listener {}", listener.str_field("name"));
+        causes.extend(
+            found.map(|cause| if cause.objects.is_empty() { cause.about(label.clone()) } else { cause }),
+        );
+    }
+
     let class = gateway.str_at("/spec/gatewayClassName");
     causes.push(Reference::object("gatewayclasses.gateway.networking.k8s.io", "", class));
     summarise(causes)
+}
+
+fn certificate_causes(snapshot: &ClusterSnapshot, gateway: &Value, listener: &Value) -> Vec<Cause> {
+    let references = listener.array_at("/tls/certificateRefs");
+    // Of several certificates, only one needs the listener's name.
+    let hosts =
+        if references.len() == 1 { Vec::from_iter(listener["hostname"].as_str()) } else { Vec::new() };
+
+    let mut causes = Vec::new();
+    for secret in references.iter().take(MAX_PARTS).filter(|reference| is_kind(reference, "Secret")) {
+        causes.extend(tls::secret_causes(
+            snapshot,
+            namespace_of(secret, gateway),
+            secret.str_field("name"),
+            &hosts,
+        ));
+    }
+    causes
 }
 
 fn listener_causes(snapshot: &ClusterSnapshot, gateway: &Value, listener: &Value) -> Vec<Cause> {

@@ -1,39 +1,22 @@
-//! Explains kinds without rules of their own: by their conditions, what they own and what they refer to.
+//! Explains kinds without rules of their own: by what they own and depend on. `general` adds what they report.
 
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::add_ons;
-use crate::conditions::failing_condition;
+use crate::conditions::{condition, group_of};
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
-use crate::snapshot::{ClusterSnapshot, event_text};
+use crate::snapshot::ClusterSnapshot;
+use crate::{add_ons, tls};
 
-/// Failing conditions, or else the latest warning event, and then `dependents`, the problems of what it owns.
+/// `dependents` are the problems of what it owns.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Cause>) -> Diagnosis {
-    // A route, such as one of a service mesh, has conditions for each of its parents, and a gateway's policy for its ancestors.
-    let status = &object["status"];
-    let statuses =
-        [status].into_iter().chain(status.array_field("parents")).chain(status.array_field("ancestors"));
-    let mut causes: Vec<Cause> = statuses
-        .flat_map(|status| status["conditions"].array_or_empty())
-        .filter_map(failing_condition)
-        .collect();
-
-    let group = object["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group);
-    causes.extend(add_ons::causes(snapshot, group, object));
-
-    // Conditions are current, and a warning may be from before they became true.
-    let has_conditions = !status.array_field("conditions").is_empty() || status["readyToUse"] == true;
-    if !has_conditions
-        && causes.is_empty()
-        && let Some(event) = snapshot.latest_warning(object["metadata"]["uid"].str_or_empty(), |_| true)
-    {
-        causes.push(Cause::new(event_text(event)));
-    }
-
+    let group = group_of(object);
+    let mut causes = add_ons::causes(snapshot, group, object);
     causes.extend(dependents);
+    causes.extend(references(group, object));
+    causes.extend(tls::causes(snapshot, object));
+
     let state = if causes.iter().any(Cause::is_problem) { PROBLEM } else { NO_PROBLEM };
-    causes.extend(references(group, object, !causes.is_empty()));
     (state.into(), causes)
 }
 
@@ -43,12 +26,12 @@ pub fn service_reference(reference: &Value) -> Option<Cause> {
 }
 
 /// What an object depends on. Kinds whose status is reliable are only followed if they fail.
-fn references(group: &str, object: &Value, fails: bool) -> Vec<Cause> {
+fn references(group: &str, object: &Value) -> Vec<Cause> {
     let spec = &object["spec"];
     let namespace = object["metadata"]["namespace"].str_or_empty();
 
     match (group, object["kind"].str_or_empty()) {
-        ("apiregistration.k8s.io", "APIService") if fails => {
+        ("apiregistration.k8s.io", "APIService") if condition(object, "Available", "False").is_some() => {
             service_reference(&spec["service"]).into_iter().collect()
         }
         ("admissionregistration.k8s.io", _) => object["webhooks"]
@@ -56,6 +39,9 @@ fn references(group: &str, object: &Value, fails: bool) -> Vec<Cause> {
             .iter()
             .filter_map(|webhook| service_reference(&webhook["clientConfig"]["service"]))
             .collect(),
+        ("apiextensions.k8s.io", _) => {
+            Vec::from_iter(service_reference(&spec["conversion"]["webhook"]["clientConfig"]["service"]))
+        }
         ("", "Endpoints") => {
             vec![Reference::object("services", namespace, object["metadata"]["name"].str_or_empty())]
         }

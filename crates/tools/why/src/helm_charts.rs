@@ -6,8 +6,7 @@ use pod_rules::helm;
 use serde_json::Value;
 
 use crate::advice::{Name, advice};
-use crate::explanation::{Cause, Diagnosis, Reference};
-use crate::generic;
+use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, Reference};
 use crate::snapshot::ClusterSnapshot;
 use crate::text::Quoted;
 
@@ -58,9 +57,7 @@ fn no_trusted_node() -> Cause {
 /// A chart on which Skiff's controller has not reported.
 fn diagnose_foreign(snapshot: &ClusterSnapshot, chart: &Value) -> Diagnosis {
     if chart["status"]["jobName"].is_string() || snapshot.is_new(chart) {
-        let (state, mut causes) = generic::diagnose(snapshot, chart, Vec::new());
-        causes.extend(job_reference(chart));
-        return (state, causes);
+        return (NO_PROBLEM.into(), job_reference(chart));
     }
 
     let cause = Cause::new("no Helm controller has acted on it").fix(

@@ -4,6 +4,8 @@ use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::advice::Advice;
+use crate::cause_kind::CauseKind;
 use crate::explanation::{Cause, Reference};
 use crate::log_lines::mentions;
 use crate::remedy::Effect;
@@ -27,27 +29,91 @@ pub const PULL_REASONS: [&str; 7] = [
 /// A larger file in a pull Secret is not decoded.
 const MAX_DOCKER_CONFIG_BYTES: usize = 64 << 10;
 
-/// Words of a registry's error, and what helps. Not status codes: "404" also occurs in one digest of a few hundred.
-const REGISTRY_FIXES: [(&[&str], &str); 6] = [
+/// Why a pull has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PullFailure {
+    /// The pull policy is Never, so the node is the only source.
+    NotOnNode,
+    RateLimited,
+    Untrusted,
+    /// The registry has not responded, so nothing is known about the image.
+    Unreachable,
+    Denied,
+    WrongPlatform,
+    NotFound,
+    Corrupt,
+    Unknown,
+}
+
+/// The words of runtimes' errors, which the API has only as text. The first match applies, so a proxy's "Forbidden" is not taken
+/// for the registry's. Not status codes: "404" also occurs in one digest of a few hundred.
+const PULL_FAILURES: [(&[&str], PullFailure); 7] = [
+    (&["toomanyrequests", "too many requests"], PullFailure::RateLimited),
+    (&["x509", "certificate", "http response to https"], PullFailure::Untrusted),
     (
-        &["toomanyrequests", "too many requests"],
-        "The registry limits the rate of pulls. Give the pod an imagePullSecret, or use a mirror.",
+        &[
+            "failed to do request",
+            "proxyconnect",
+            "proxy auth",
+            "dial tcp",
+            "connection refused",
+            "connection reset",
+            "no such host",
+            "no route to host",
+            "network is unreachable",
+            "timed out",
+            "i/o timeout",
+            "bad gateway",
+            "service unavailable",
+        ],
+        PullFailure::Unreachable,
     ),
-    (
-        &["unauthorized", "denied", "forbidden"],
-        "Give the pod an imagePullSecret. Some registries also deny access to images that do not exist.",
-    ),
-    (&["platform"], "Build the image for the node's CPU architecture."),
-    (&["not found", "manifest unknown"], "Check the image name and tag."),
+    (&["unauthorized", "denied", "forbidden"], PullFailure::Denied),
+    (&["platform"], PullFailure::WrongPlatform),
+    (&["not found", "manifest unknown"], PullFailure::NotFound),
     (
         &["failed to extract layer", "unexpected commit", "failed size validation", "diff id"],
-        "The image in the registry is corrupt: build it and push it again.",
-    ),
-    (
-        &["certificate", "http response to https"],
-        "Configure the registry's CA, or its plain HTTP endpoint, in the node's registries.yaml.",
+        PullFailure::Corrupt,
     ),
 ];
+
+impl PullFailure {
+    fn of(reason: &str, error: &str) -> PullFailure {
+        if reason == "ErrImageNeverPull" {
+            return PullFailure::NotOnNode;
+        }
+        let known = PULL_FAILURES.iter().find(|(words, _)| mentions(error, words));
+        known.map_or(PullFailure::Unknown, |(_, failure)| *failure)
+    }
+
+    fn fix(self, is_local_cluster: bool) -> &'static str {
+        match self {
+            Self::NotOnNode if is_local_cluster => {
+                "Load the image with `skiff cluster load-image`, or set imagePullPolicy to IfNotPresent."
+            }
+            Self::NotOnNode => "Load the image into the node, or set imagePullPolicy to IfNotPresent.",
+            Self::RateLimited => {
+                "The registry limits the rate of pulls. Give the pod an imagePullSecret, or use a mirror."
+            }
+            Self::Untrusted => {
+                "Configure the registry's CA, or its plain HTTP endpoint, in the node's registries.yaml."
+            }
+            Self::Unreachable | Self::Unknown if is_local_cluster => {
+                "Check the registry's name, and that the cluster has network access, from `skiff cluster network on`. Or load \
+                 the image with `skiff cluster load-image`."
+            }
+            Self::Unreachable | Self::Unknown => {
+                "Check the registry's name, that it is up, and that the node can reach it, also through its proxy or mirror."
+            }
+            Self::Denied => {
+                "Give the pod an imagePullSecret. Some registries also deny access to images that do not exist."
+            }
+            Self::WrongPlatform => "Build the image for the node's CPU architecture.",
+            Self::NotFound => "Check the image name and tag.",
+            Self::Corrupt => "The image in the registry is corrupt: build it and push it again.",
+        }
+    }
+}
 
 pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str) -> Cause {
     // During the backoff, some kubelets leave the registry's error to an event.
@@ -60,6 +126,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
 
     let image = container.spec.str_field("image");
     let cause = Cause::new(text!("its image {} is not available: {}", image, Quoted::new(message)))
+        .of_kind(CauseKind::UnavailableImage)
         .because(unusable_pull_secrets(container.pod, image));
     if reason == "InvalidImageName" {
         return cause.fix(if image.contains(['$', '{', '<']) {
@@ -80,36 +147,32 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
         );
     }
 
-    let error = message.replace(image, "");
-    let fix = match REGISTRY_FIXES.iter().find(|(words, _)| mentions(&error, words)) {
-        _ if reason == "ErrImageNeverPull" => {
-            "Load the image into the node, or set imagePullPolicy to IfNotPresent."
-        }
-        Some((_, fix)) => fix,
-        // A Node lists only its largest images, and only after a while.
-        None if is_always_pulled => {
-            "Check the name, and that the node can reach the registry: a local cluster needs network access, \
-             from --internet or `skiff cluster network on`. To use an image that was loaded into the \
-             node, set imagePullPolicy to IfNotPresent."
-        }
-        None => {
-            "Check the name, and that the node can reach the registry: a local cluster needs network access, \
-             from --internet or `skiff cluster network on`."
-        }
-    };
-
-    let mut cause = cause.fix(fix);
-    let wanted = without_defaults(image);
-    let other_tag =
-        on_node.iter().copied().find(|other| *other != wanted && repository(other) == repository(wanted));
-    if let Some(similar) = similar::closest(wanted, &on_node).or(other_tag) {
-        cause.because.push(
-            Cause::new(text!("the name or tag is wrong: the node has {}", similar))
-                .guess()
-                .fix("Correct it, or load the image."),
+    let failure = PullFailure::of(reason, &message.replace(image, ""));
+    let mut fix = Advice::from(failure.fix(container.pod.snapshot.is_local_cluster()));
+    // A Node lists only its largest images, and only after a while.
+    if is_always_pulled && matches!(failure, PullFailure::Unreachable | PullFailure::Unknown) {
+        fix = fix.then(
+            &"To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.".into(),
         );
     }
+
+    let mut cause = cause.fix(fix);
+    cause.because.extend(intended_image(failure, without_defaults(image), &on_node));
     cause
+}
+
+/// Any update has another tag than the node's image, so that is a hint only if the source has said that it lacks the image.
+fn intended_image(failure: PullFailure, wanted: &str, on_node: &[&str]) -> Option<Cause> {
+    let other_tag =
+        on_node.iter().copied().find(|other| *other != wanted && repository(other) == repository(wanted));
+    let similar = match failure {
+        PullFailure::NotFound | PullFailure::NotOnNode => similar::closest(wanted, on_node).or(other_tag)?,
+        // Access is denied by repository, whatever the tag.
+        PullFailure::Denied if other_tag.is_none() => similar::closest(wanted, on_node)?,
+        _ => return None,
+    };
+    let cause = Cause::new(text!("the name or tag is wrong: the node has {}", similar));
+    Some(cause.guess().fix("Correct it, or load the image."))
 }
 
 /// The pull Secrets that are missing, or that the kubelet silently skips.

@@ -13,6 +13,7 @@ use crate::remedy::{self, Effect};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::sources::{self, Kind, SECRET, SERVICE};
 use crate::subject::PodSubject;
+use crate::tls::{matches_host, secret_causes};
 use crate::{service_ports, services, similar};
 
 const CLASS: Kind = Kind { name: "IngressClass", resource: "networking.k8s.io/v1/ingressclasses" };
@@ -68,6 +69,19 @@ pub fn diagnose(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     let mut causes = Vec::new();
     if !has_address && !snapshot.is_copy {
         causes.push(no_address(snapshot, ingress));
+    } else if has_address
+        && !snapshot.is_copy
+        && let Some(class) = ingress["spec"]["ingressClassName"].as_str()
+        && CLASS.is_missing(snapshot, "", class)
+    {
+        // Its address stays after its controller has been uninstalled, but some controllers go by the name alone.
+        let cause = Cause::new(text!("no controller serves it: IngressClass {} does not exist", class));
+        causes.push(
+            cause
+                .of_kind(CauseKind::MissingObject)
+                .guess()
+                .fix("Set spec.ingressClassName to an existing class."),
+        );
     }
 
     for backend in backends(ingress).into_iter().take_while(|_| snapshot.has_time()) {
@@ -81,6 +95,13 @@ pub fn diagnose(snapshot: &ClusterSnapshot, ingress: &Value) -> Diagnosis {
     }
     for tls in ingress.array_at("/spec/tls").iter().take(MAX_PARTS) {
         causes.extend(tls_cause(snapshot, ingress, tls));
+        let hosts = Vec::from_iter(tls.array_field("hosts").iter().map(ValueExt::str_or_empty));
+        let namespace = ingress.str_at("/metadata/namespace");
+        for cause in secret_causes(snapshot, namespace, tls.str_field("secretName"), &hosts) {
+            if !causes.contains(&cause) {
+                causes.push(cause);
+            }
+        }
     }
 
     let state = if has_address { "has an address" } else { "has no address" };
@@ -300,13 +321,4 @@ fn unusable_tls_secret(snapshot: &ClusterSnapshot, namespace: &str, name: &str) 
         }
     }
     None
-}
-
-/// A wildcard stands for one label.
-pub fn matches_host(pattern: &str, host: &str) -> bool {
-    if pattern == host {
-        return true;
-    }
-    let Some(domain) = pattern.strip_prefix("*.") else { return false };
-    host.split_once('.').is_some_and(|(_, rest)| rest == domain)
 }

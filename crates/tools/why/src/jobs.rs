@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use small_code::StableSort;
 
 use crate::advice::advice;
+use crate::cause_kind::CauseKind;
 use crate::conditions::condition;
 use crate::explanation::{Cause, Diagnosis};
 use crate::log_lines::mentions;
@@ -15,7 +16,7 @@ use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
 use crate::subject::{PodSubject, START_SECONDS};
 use crate::text::Quoted;
 use crate::workloads::{self, number_at};
-use crate::{pods, sources};
+use crate::{pods, schedules, sources};
 
 fn suspension(object: &Value) -> Cause {
     let resume = remedy::patch(object, &json!({"spec": {"suspend": false}}));
@@ -147,14 +148,30 @@ pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis 
     let is_current = |event: &&_| snapshot.event_age(event) <= snapshot.seconds_since(last);
     let warning = snapshot.latest_warning(uid, |reason| reason != "UnexpectedJob").filter(is_current);
     if let Some(event) = warning {
-        causes.push(Cause::new(event_text(event)));
+        let cause = Cause::new(event_text(event)).of_kind(CauseKind::WarningEvent);
+        // The controller says this at each look, and follows the schedule all the same.
+        causes.push(if event.reason.as_deref() == Some("UnsupportedSchedule") {
+            cause.note()
+        } else {
+            cause
+        });
     }
 
+    causes.extend(missed_run(snapshot, cron));
+    (state, causes)
+}
+
+fn missed_run(snapshot: &ClusterSnapshot, cron: &Value) -> Option<Cause> {
+    let last = &cron["status"]["lastScheduleTime"];
+    let missed = schedules::missed_cron_job_run(snapshot, cron);
     let skipped = snapshot
-        .latest_event(uid, |event| event.reason.as_deref() == Some("JobAlreadyActive"))
-        .filter(is_current);
+        .latest_event(cron.str_at("/metadata/uid"), |event| {
+            event.reason.as_deref() == Some("JobAlreadyActive")
+        })
+        .filter(|event| snapshot.event_age(event) <= snapshot.seconds_since(last));
+
     if let Some(active) = cron["status"]["active"][0]["name"].as_str()
-        && skipped.is_some()
+        && (skipped.is_some() || (missed.is_some() && cron["spec"]["concurrencyPolicy"] == "Forbid"))
     {
         let age = format_seconds(snapshot.seconds_since(last));
         let cause = Cause::new(text!(
@@ -162,7 +179,14 @@ pub fn diagnose_cron_job(snapshot: &ClusterSnapshot, cron: &Value) -> Diagnosis 
             active,
             age
         ));
-        causes.push(cause.pending_change().fix("If that Job hangs, delete it: it does not get changes of the CronJob. Set activeDeadlineSeconds to limit later ones."));
+        return Some(cause.pending_change().fix("If that Job hangs, delete it: it does not get changes of the CronJob. Set activeDeadlineSeconds to limit later ones."));
     }
-    (state, causes)
+
+    let fix = if cron["spec"]["startingDeadlineSeconds"].is_number() {
+        "A run that cannot start within startingDeadlineSeconds is skipped. Raise that, and check that the controller manager runs."
+    } else {
+        "Check that the controller manager runs, and that its clock is right."
+    };
+    let cause = Cause::new(text!("it was due to run at {}, and no Job was created", missed?.to_string()));
+    Some(cause.of_kind(CauseKind::MissedSchedule).fix(fix))
 }

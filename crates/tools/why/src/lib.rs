@@ -9,11 +9,14 @@
 //! `logs` finds and `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
 //! `local_volumes` adds what concerns local-path volumes to the rules for nodes, pods and PVCs.
 //!
+//! `general` then applies to every object, of any kind: its `conditions`, `warnings`, `references` and `schedules`. A list of
+//! problems has the objects of all `other_kinds` too.
+//!
 //! A rule states a cause as a [`Text`], in which what others wrote is [`Quoted`], and its remedy as [`Advice`], which cannot hold
 //! their text. `metering`, `pruning` and the allowances in `evidence` and `follow` limit what their objects cost the reader.
 //!
 //! A remedy can do damage too. `suspects` decides which changes are offered for undoing, and [`hazards`] which writes
-//! destroy something or do not last.
+//! destroy something or do not last. `refusals` withdraws those that would not be admitted.
 //!
 //! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
 
@@ -28,9 +31,11 @@ mod add_ons;
 mod addresses;
 mod admission;
 mod advice;
+mod attempts;
 mod autoscalers;
 pub mod backup_state;
 mod cause_kind;
+mod certificate;
 mod changes;
 mod cluster;
 pub mod command;
@@ -40,11 +45,13 @@ mod deletion;
 mod dependencies;
 mod devices;
 mod diff;
+mod edits;
 mod evidence;
 mod explanation;
 mod file_errors;
 mod follow;
 mod gateways;
+mod general;
 mod generic;
 pub mod hazards;
 mod helm_charts;
@@ -56,6 +63,7 @@ mod ingresses;
 mod jobs;
 mod kubeconfig;
 mod last_known;
+mod lasting_problems;
 mod local_volumes;
 mod log_causes;
 mod log_lines;
@@ -65,9 +73,12 @@ mod missing_data;
 mod network_policies;
 mod node_state;
 mod nodes;
+mod oom_kills;
+mod other_kinds;
 mod permissions;
 mod pod_volumes;
 mod pods;
+mod polarity;
 mod policy_path;
 mod probes;
 mod pruning;
@@ -75,6 +86,8 @@ mod pvcs;
 mod query;
 mod reach;
 mod reader;
+mod references;
+mod refusals;
 mod remedy;
 mod requests;
 mod resource_claims;
@@ -82,6 +95,7 @@ mod route;
 mod rules;
 mod runtime_socket;
 mod scheduler_cache;
+mod schedules;
 mod scheduling;
 mod selectors;
 mod service_ports;
@@ -93,10 +107,12 @@ mod sources;
 mod subject;
 mod survey;
 mod suspects;
+mod tls;
 mod tree;
 mod unseen;
 mod users;
 mod variables;
+mod warnings;
 mod workloads;
 
 pub use advice::Advice;
@@ -107,7 +123,6 @@ pub use evidence::Evidence;
 pub use explanation::{Cause, Explanation, Severity};
 pub use ingresses::{
     CONTROLLER_LABELS as INGRESS_CONTROLLER_LABELS, backends as ingress_backends, class_of as ingress_class,
-    matches_host,
 };
 pub use kubeconfig::{KubeconfigFlags, Session};
 pub use last_known::LastKnownReader;
@@ -123,4 +138,5 @@ pub use snapshot::{ClusterSnapshot, DraView, NetworkView, decode_as};
 pub use sources::{PodSource, pod_sources};
 pub use survey::{Connection, Survey};
 pub use text::{Origin, Piece, Quoted, Text, count_placeholders};
+pub use tls::matches_host;
 pub use unseen::Unseen;

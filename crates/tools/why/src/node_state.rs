@@ -2,7 +2,15 @@
 
 use k8s_openapi::api::core::v1::{Node, NodeCondition};
 
+use crate::polarity::{Polarity, polarity};
+
 pub const DISK_PRESSURE: &str = "DiskPressure";
+/// `skiff cluster` gives its nodes this label.
+const LOCAL_CLUSTER_LABEL: &str = "skiff.dev/local-cluster";
+
+pub fn is_of_local_cluster(node: &Node) -> bool {
+    node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(LOCAL_CLUSTER_LABEL))
+}
 
 pub fn is_cordoned(node: &Node) -> bool {
     node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true))
@@ -28,6 +36,8 @@ pub fn problem_conditions(node: &Node) -> impl Iterator<Item = &NodeCondition> {
         "Ready" => condition.status != "True",
         // k3s sets this on its healthy servers.
         "EtcdIsVoter" => false,
+        kind if polarity(kind) == Polarity::Healthy => condition.status == "False",
+        // That is the convention of Nodes, also for a type whose name does not say so.
         _ => condition.status == "True",
     })
 }

@@ -4,9 +4,10 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition, Pod};
 use pod_rules::node_problems;
 use serde_json::Value;
 
+use crate::cause_kind::CauseKind;
 use crate::explanation::{Cause, Diagnosis};
 use crate::local_volumes::disk;
-use crate::node_state::{DISK_PRESSURE, is_cordoned, problem_conditions, readiness};
+use crate::node_state::{DISK_PRESSURE, is_cordoned, is_of_local_cluster, problem_conditions, readiness};
 use crate::similar::is_similar;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, node_named};
 use crate::text::Quoted;
@@ -78,14 +79,14 @@ pub fn start_problems(node: &Node) -> Vec<Cause> {
     let is_problem = |condition: &&NodeCondition| {
         condition.type_ == node_problems::PODS_CANNOT_START && condition.status == "True"
     };
-    conditions.filter(is_problem).map(condition_cause).collect()
+    conditions.filter(is_problem).map(|condition| condition_cause(node, condition)).collect()
 }
 
 /// The conditions that report a problem, with the volumes that fill its disk.
 pub fn problems(snapshot: &ClusterSnapshot, node: &Node) -> Vec<Cause> {
     let mut causes = Vec::new();
     for condition in problem_conditions(node).take(MAX_PARTS) {
-        let mut cause = condition_cause(condition);
+        let mut cause = condition_cause(node, condition);
         if condition.type_ == DISK_PRESSURE {
             cause.because = disk::node_causes(snapshot, node);
         }
@@ -98,13 +99,22 @@ pub fn problems(snapshot: &ClusterSnapshot, node: &Node) -> Vec<Cause> {
     causes
 }
 
-fn condition_cause(condition: &NodeCondition) -> Cause {
+pub fn condition_cause(node: &Node, condition: &NodeCondition) -> Cause {
     let message = Quoted::new(condition.message.as_deref().unwrap_or_default());
-    match (condition.type_.as_str(), condition.status.as_str()) {
-        ("Ready", "Unknown") => Cause::new(text!("its kubelet has stopped reporting: {}", message))
-            .fix("Check that the machine is on, runs a kubelet and can reach the API server."),
+    // The nodes of a local cluster are no machines that one could log in to.
+    let fix = |installed: &'static str, local: &'static str| {
+        if is_of_local_cluster(node) { local } else { installed }
+    };
+    let read_log =
+        |installed| fix(installed, "Read the node's log, which `skiff cluster export-logs` copies.");
+
+    let cause = match (condition.type_.as_str(), condition.status.as_str()) {
+        ("Ready", "Unknown") => Cause::new(text!("its kubelet has stopped reporting: {}", message)).fix(fix(
+            "Check that the machine is on, runs a kubelet and can reach the API server.",
+            "Check with `skiff cluster list` that the node runs. `skiff cluster start` starts it.",
+        )),
         ("Ready", _) => Cause::new(text!("Ready: {}", message))
-            .fix("Read the kubelet's log. On a Skiff node, run: skiff check-config"),
+            .fix(read_log("Read the kubelet's log. On a Skiff node, run: skiff check-config")),
         (DISK_PRESSURE, _) => {
             Cause::new(text!("DiskPressure: {}", message)).fix("Free disk space on the node.")
         }
@@ -112,16 +122,17 @@ fn condition_cause(condition: &NodeCondition) -> Cause {
             Cause::new(text!("{}: {}", kind, message))
         }
         (kind @ node_problems::SERVER_PROCESS_PROBLEM, _) => {
-            Cause::new(text!("its server reports {}: {}", kind, message))
-                .fix("The server keeps trying. On the node, read that log and run: skiff check-config")
+            Cause::new(text!("its server reports {}: {}", kind, message)).fix(read_log(
+                "The server keeps trying. On the node, read that log and run: skiff check-config",
+            ))
         }
         (kind, _) if node_problems::ALL.contains(&kind) => {
             Cause::new(text!("it reports {}: {}", kind, message))
-                .fix("On the node, read the agent's log and run: skiff check-config")
+                .fix(read_log("On the node, read the agent's log and run: skiff check-config"))
         }
-        // Any other type could pass for a heading.
-        (kind, _) => Cause::new(text!("{}: {}", Quoted::new(kind), message)),
-    }
+        (kind, status) => Cause::new(text!("its condition {} is {}: {}", kind, status, message)),
+    };
+    cause.of_kind(CauseKind::FailingCondition)
 }
 
 /// Whether the pod's node has stopped reporting, so that its status is no longer known.

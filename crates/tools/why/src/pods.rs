@@ -1,6 +1,6 @@
 //! Explains pods, from scheduling gates to failing probes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
@@ -13,7 +13,10 @@ use crate::log_lines::mentions;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
-use crate::{containers, node_state, nodes, pod_volumes, runtime_socket, scheduling, sources};
+use crate::{
+    containers, general, node_state, nodes, oom_kills, pod_volumes, runtime_socket, scheduling, sources,
+    warnings,
+};
 
 /// A pod that has not started by then is stuck, even if nothing reports an error.
 const MAX_SILENT_SECONDS: i64 = 300;
@@ -26,12 +29,21 @@ pub fn pod_label(pod: &Pod) -> Text {
 pub fn diagnose(snapshot: &ClusterSnapshot, pod: &Pod) -> Diagnosis {
     let phase = status::phase(pod);
     let is_evicted = pod.status.as_ref().is_some_and(|status| status.reason.as_deref() == Some("Evicted"));
-    let causes = match phase {
+    let mut causes = match phase {
         "Succeeded" if !is_evicted => Vec::new(),
         "Succeeded" | "Failed" => failure_causes(snapshot, pod),
         _ if status::node_name(pod).is_empty() => scheduling::causes(snapshot, pod),
         _ => scheduled_pod_causes(snapshot, pod),
     };
+
+    // The rules above have read the events and conditions of a pod that is not ready.
+    let subject = PodSubject::new(snapshot, pod);
+    if !status::is_terminal(pod) {
+        if status::is_ready(pod) || causes.is_empty() {
+            general::extend(snapshot, &subject.object, &mut causes);
+        }
+        causes.extend(oom_kills::of_pod(&subject, &causes));
+    }
 
     let state = match phase {
         "Succeeded" => "has completed",
@@ -220,12 +232,24 @@ fn behaviour_key(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<String> {
     Some(key)
 }
 
+/// What sets a ready replica apart in the general rules: its conditions, and the reasons of its warnings.
+fn reports_key(pod: &Pod, warned: &BTreeMap<&str, BTreeSet<&str>>) -> String {
+    if !status::is_ready(pod) {
+        return String::new();
+    }
+    let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
+    let conditions = conditions.map(|condition| format!("{}={} ", condition.type_, condition.status));
+    let reasons = warned.get(pod.metadata.uid.as_deref().unwrap_or_default());
+    format!("{}{reasons:?}", conditions.collect::<String>())
+}
+
 pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
+    let warned = if pods.len() > 1 { warnings::reasons_by_uid(snapshot) } else { BTreeMap::new() };
     let mut groups: Vec<Vec<&Pod>> = Vec::new();
     let mut positions = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !status::is_deleting(pod)) {
         let position = match behaviour_key(snapshot, pod) {
-            Some(key) => *positions.entry(key).or_insert(groups.len()),
+            Some(key) => *positions.entry(key + &reports_key(pod, &warned)).or_insert(groups.len()),
             None => groups.len(),
         };
         if position == groups.len() {

@@ -3,14 +3,17 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, names};
 use futures::future::BoxFuture;
 use kube::Client;
+use pod_rules::status;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
-use crate::explanation::{Cause, Explanation};
+use crate::cause_kind::CauseKind;
+use crate::explanation::{Cause, Explanation, PROBLEM};
 use crate::follow::Follower;
 use crate::last_known::LastKnownReader;
 use crate::metering::{MAX_COMMAND_BYTES, metered};
@@ -18,7 +21,7 @@ use crate::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_coll
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
 use crate::unseen::Unseen;
-use crate::{cluster, hazards, helm_releases, pruning};
+use crate::{attempts, cluster, hazards, helm_releases, node_state, other_kinds, pruning};
 
 /// With the workloads, the resources without which a list of problems fails.
 const REQUIRED: [BuiltInResource; 6] = [
@@ -36,24 +39,6 @@ const OPTIONAL: [BuiltInResource; 5] = [
     BuiltInResource { prefix: "apis/autoscaling/v2", plural: "horizontalpodautoscalers" },
     BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
-/// Listed for those who may read them, if they are installed. That is not usual enough to report a failure.
-const UNCOMMON: [BuiltInResource; 15] = [
-    BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmcharts" },
-    BuiltInResource { prefix: "apis/helm.cattle.io/v1", plural: "helmchartconfigs" },
-    BuiltInResource { prefix: "apis/rbac.authorization.k8s.io/v1", plural: "rolebindings" },
-    BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "gateways" },
-    BuiltInResource { prefix: "apis/gateway.networking.k8s.io/v1", plural: "httproutes" },
-    BuiltInResource { prefix: "apis/cilium.io/v2", plural: "ciliumnetworkpolicies" },
-    BuiltInResource { prefix: "apis/external-secrets.io/v1", plural: "externalsecrets" },
-    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "backendtrafficpolicies" },
-    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "clienttrafficpolicies" },
-    BuiltInResource { prefix: "apis/gateway.envoyproxy.io/v1alpha1", plural: "securitypolicies" },
-    BuiltInResource { prefix: "apis/helm.toolkit.fluxcd.io/v2", plural: "helmreleases" },
-    BuiltInResource { prefix: "apis/kustomize.toolkit.fluxcd.io/v1", plural: "kustomizations" },
-    BuiltInResource { prefix: "apis/longhorn.io/v1beta2", plural: "volumes" },
-    BuiltInResource { prefix: "apis/snapshot.storage.k8s.io/v1", plural: "volumesnapshots" },
-    BuiltInResource { prefix: "apis/upgrade.cattle.io/v1", plural: "plans" },
-];
 /// Listed with all namespaces.
 const CLUSTER_SCOPED: [BuiltInResource; 4] = [
     BuiltInResource { prefix: "api/v1", plural: "nodes" },
@@ -61,6 +46,11 @@ const CLUSTER_SCOPED: [BuiltInResource; 4] = [
     BuiltInResource { prefix: "api/v1", plural: "persistentvolumes" },
     BuiltInResource { prefix: "apis/apiregistration.k8s.io/v1", plural: "apiservices" },
 ];
+
+/// What the objects of all other kinds may take once they are decoded: in the API server, in the console, and in the command.
+const MAX_OTHER_BYTES_IN_SERVER: u64 = 32 << 20;
+const MAX_OTHER_BYTES_IN_CONSOLE: u64 = 128 << 20;
+pub(crate) const MAX_OTHER_BYTES_IN_COMMAND: u64 = 1 << 30;
 
 /// The object to explain, as the user named it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -129,10 +119,10 @@ async fn read_and_explain(
     let explanation = follower.diagnose(&[(&snapshot, &object)]).await.remove(0);
     let mut explanation = follower.complete(explanation).await;
 
-    // The lock is the release's problem, but tells why an upgrade does not reach this object.
+    // A lock or a failure is the release's problem, but tells why an upgrade does not reach this object.
     if let Some(release) = meta::annotation(&object, hazards::RELEASE_NAME) {
         let home = meta::annotation(&object, "meta.helm.sh/release-namespace").unwrap_or(namespace);
-        let mut records = helm_releases::read_pending(client, home, &mut explanation.unseen).await;
+        let mut records = helm_releases::read_unsettled(client, home, &mut explanation.unseen).await;
         records.retain(|record| helm_releases::release_name(record) == release);
         let pending = Vec::from_iter(records.iter().map(|record| (&snapshot, record)));
         for lock in follower.diagnose(&pending).await {
@@ -140,13 +130,25 @@ async fn read_and_explain(
         }
     }
 
-    if object["apiVersion"] == "v1" && explanation.kind == "Namespace" && explanation.causes.is_empty() {
-        match find_unhealthy(client, Some(&query.name)).await {
-            Ok((found, _)) => {
-                explanation.add_causes(found.into_iter().map(|one| one.into_cause(&query.name)));
+    if object["apiVersion"] == "v1" && explanation.kind == "Namespace" && !meta::is_deleting(&object) {
+        match find_unhealthy(client, Some(&query.name), MAX_OTHER_BYTES_IN_SERVER).await {
+            Ok(found) => {
+                explanation.add_causes(found.explanations.into_iter().map(|one| one.into_cause(&query.name)));
                 pruning::prune(&mut explanation.causes);
+                add_new(&mut explanation.unseen, found.unseen);
             }
             Err(error) => explanation.unseen.push(Unseen::failed("its objects", &error)),
+        }
+    }
+
+    // The problems of its machine are not in the Node.
+    if object["apiVersion"] == "v1" && explanation.kind == "Node" {
+        let had_problem = explanation.has_problem();
+        let problems = cluster::problems(client, None, &mut explanation.unseen).await;
+        let own = problems.into_iter().filter(|problem| problem.kind == "Node" && problem.name == query.name);
+        explanation.add_causes(own.flat_map(|problem| problem.causes));
+        if explanation.has_problem() && !had_problem {
+            explanation.state = PROBLEM.into();
         }
     }
 
@@ -172,14 +174,22 @@ async fn list_unhealthy(
 ) -> Result<Vec<(String, Explanation)>, Error> {
     let source = LastKnownReader::new(client);
     let client = &metered(&source.client, MAX_COMMAND_BYTES);
-    let (mut found, mut unseen) = find_unhealthy(client, namespace).await?;
-    if namespace.is_none() {
-        add_cluster_problems(&mut found, cluster::problems(client, &mut unseen).await);
+    let Found { explanations: mut found, mut unseen, unlisted } =
+        find_unhealthy(client, namespace, MAX_OTHER_BYTES_IN_SERVER).await?;
+    match namespace {
+        Some(namespace) => found.retain(|explanation| explanation.namespace == namespace),
+        None => add_cluster_problems(&mut found, cluster::problems(client, None, &mut unseen).await),
     }
-    if let Some(stale) = source.staleness().and_then(cluster::of_api_server) {
+
+    // This list has no other place for what is missing from it.
+    let gaps = unlisted.iter().map(|gap| {
+        let cause = Cause::new(text!("this list lacks {}", gap.to_text()));
+        cause.of_kind(CauseKind::NotExamined).fix("Run `skiff why`, which has higher limits.")
+    });
+    for incomplete in source.staleness().into_iter().chain(gaps).filter_map(cluster::of_api_server) {
         // A list of one namespace drops what is not in it.
         let namespace = namespace.unwrap_or_default().to_owned();
-        add_cluster_problems(&mut found, vec![Explanation { namespace, ..stale }]);
+        add_cluster_problems(&mut found, vec![Explanation { namespace, ..incomplete }]);
     }
 
     found.retain(Explanation::has_problem);
@@ -198,7 +208,8 @@ pub fn explain_problems<'a>(
     namespace: Option<&'a str>,
 ) -> BoxFuture<'a, Result<Problems, Error>> {
     Box::pin(async move {
-        let (mut found, unseen) = explain_problems_and_notes(client, namespace).await?;
+        let (mut found, unseen) =
+            explain_problems_and_notes(client, namespace, MAX_OTHER_BYTES_IN_CONSOLE).await?;
         found.retain(Explanation::has_problem);
         Ok((found, unseen))
     })
@@ -208,19 +219,20 @@ pub fn explain_problems<'a>(
 pub(crate) async fn explain_problems_and_notes(
     client: &Client,
     namespace: Option<&str>,
+    max_other_bytes: u64,
 ) -> Result<Problems, Error> {
     let source = LastKnownReader::new(client);
     let client = &metered(&source.client, MAX_COMMAND_BYTES);
     let mut unseen = Vec::new();
-    let mut problems = cluster::problems(client, &mut unseen).await;
+    let mut problems = cluster::problems(client, namespace, &mut unseen).await;
 
     let mut found = Vec::new();
     if cluster::is_store_down(&problems) {
         unseen.push(Unseen::new("the workloads while the store is down"));
     } else {
-        let (troubled, also_unseen) = find_unhealthy(client, namespace).await?;
-        found = troubled;
-        unseen.extend(also_unseen);
+        let troubled = find_unhealthy(client, namespace, max_other_bytes).await?;
+        found = troubled.explanations;
+        unseen.extend(troubled.unseen);
     }
 
     // The quorum may have been lost after the health checks were read.
@@ -233,14 +245,50 @@ pub(crate) async fn explain_problems_and_notes(
 fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
     for problem in problems.into_iter().rev() {
         match found.iter_mut().find(|known| known.kind == problem.kind && known.name == problem.name) {
-            Some(known) => known.add_causes(problem.causes),
+            Some(known) => {
+                if !known.has_problem() && problem.has_problem() {
+                    known.state = problem.state;
+                }
+                known.add_causes(problem.causes);
+            }
             None => found.insert(0, problem),
         }
     }
 }
 
-/// The explanations of the objects that have a problem or a note, worst first, and what could not be read.
-async fn find_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Problems, Error> {
+/// The result of examining all objects.
+struct Found {
+    /// Of those that have a problem or a note, worst first.
+    explanations: Vec<Explanation>,
+    /// What could not be read.
+    unseen: Vec<Unseen>,
+    /// Among that, the kinds that are missing although the user may list them.
+    unlisted: Vec<Unseen>,
+}
+
+fn add_new(known: &mut Vec<Unseen>, further: impl IntoIterator<Item = Unseen>) {
+    for unseen in further {
+        if !known.contains(&unseen) {
+            known.push(unseen);
+        }
+    }
+}
+
+/// The Nodes that run pods of the snapshot and report a problem, which those pods need not show.
+fn troubled_nodes(snapshot: &ClusterSnapshot) -> Vec<Value> {
+    let active = snapshot.pods.iter().filter(|pod| status::is_active(*pod));
+    let used: BTreeSet<&str> = active.map(status::node_name).collect_btree();
+    let nodes = snapshot.nodes.iter().filter(|node| {
+        !node_state::is_healthy(node) && node.metadata.name.as_deref().is_some_and(|name| used.contains(name))
+    });
+    nodes.filter_map(|node| to_json_value(&**node).ok()).collect()
+}
+
+async fn find_unhealthy(
+    client: &Client,
+    namespace: Option<&str>,
+    max_other_bytes: u64,
+) -> Result<Found, Error> {
     let mut all = Vec::new();
     let mut unseen = Vec::new();
     for resource in WORKLOADS {
@@ -252,31 +300,36 @@ async fn find_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Prob
         all.extend(read_collection(client, resource, namespace).await?);
     }
     all.extend(read_collections(client, &OPTIONAL, namespace, &mut unseen).await);
-    for resource in UNCOMMON {
-        match read_collection(client, resource, namespace).await {
-            Ok(items) => all.extend(items),
-            Err(error) if error.is_not_found() || error.is_forbidden() => {}
-            Err(error) => unseen.push(Unseen::failed(resource.plural, &error)),
-        }
-    }
-    all.extend(helm_releases::read_pending(client, namespace.unwrap_or_default(), &mut unseen).await);
-    if namespace.is_none() {
-        all.extend(read_collections(client, &CLUSTER_SCOPED, None, &mut unseen).await);
-    }
-    if all.is_empty() {
-        return Ok((Vec::new(), unseen));
-    }
 
     let mut follower = Follower::new(client);
     let mut cluster_snapshot = ClusterSnapshot {
         workloads,
         ..reader::read_snapshot(client, namespace, follower.evidence.clone()).await
     };
+    add_new(&mut unseen, cluster_snapshot.unseen.iter().cloned());
+    match namespace {
+        Some(_) => all.extend(troubled_nodes(&cluster_snapshot)),
+        None => all.extend(read_collections(client, &CLUSTER_SCOPED, None, &mut unseen).await),
+    }
+
+    let known = [&WORKLOADS[..], &REQUIRED, &OPTIONAL, &CLUSTER_SCOPED].concat();
+    let others =
+        other_kinds::list(client, namespace, &known, &cluster_snapshot.events, max_other_bytes).await;
+    unseen.extend(others.forbidden.into_iter().chain(others.failures.iter().cloned()));
+    all.extend(others.objects.into_iter().filter(|object| !helm_releases::is_unsettled(object)));
+    all.extend(helm_releases::read_unsettled(client, namespace.unwrap_or_default(), &mut unseen).await);
+
+    // The events about objects without a namespace are in some namespace all the same.
+    let mut shared = cluster_snapshot.cluster_scoped();
+    let events = cluster_snapshot.events.iter();
+    shared.events.extend(
+        events.filter(|event| event.involved_object.namespace.as_ref().is_none_or(String::is_empty)).cloned(),
+    );
     let snapshots = cluster_snapshot.split_by_namespace();
-    let shared = cluster_snapshot.cluster_scoped();
 
     let mut objects = Vec::new();
-    for (namespace, listed) in top_level_objects(&all, &cluster_snapshot) {
+    for (namespace, mut listed) in top_level_objects(&all, &cluster_snapshot) {
+        attempts::drop_superseded(&mut listed);
         let snapshot = snapshots.get(namespace).unwrap_or(&shared);
         objects.extend(listed.into_iter().map(|object| (snapshot, object)));
     }
@@ -285,9 +338,7 @@ async fn find_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Prob
     for explanation in follower.diagnose(&objects).await {
         let explanation = follower.complete(explanation).await;
         if !explanation.has_problem() {
-            let new: Vec<Unseen> =
-                explanation.unseen.iter().filter(|one| !unseen.contains(one)).cloned().collect();
-            unseen.extend(new);
+            add_new(&mut unseen, explanation.unseen.iter().cloned());
         }
         if !explanation.causes.is_empty() {
             found.push(explanation);
@@ -299,7 +350,7 @@ async fn find_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Prob
         let is_dependent = matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute");
         (Reverse(explanation.severity()), is_dependent)
     });
-    Ok((found, unseen))
+    Ok(Found { explanations: found, unseen, unlisted: others.failures })
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.

@@ -1,11 +1,15 @@
 //! `skiff why SOURCE --to TARGET`: whether one can connect to the other, and what is in the way.
 
+use std::collections::BTreeSet;
+
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
-use pod_rules::{labels, status};
+use pod_rules::{labels, node_problems, status};
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::addresses::Address;
+use crate::cause_kind::CauseKind;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Explanation, Reference};
 use crate::follow::Follower;
@@ -14,12 +18,12 @@ use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::{ObjectQuery, read_object};
 use crate::requests::Error;
 use crate::route::Route;
-use crate::snapshot::{ClusterSnapshot, decode_as};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, node_named};
 use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
 use crate::text::Text;
 use crate::unseen::Unseen;
-use crate::{gateways, ingresses, pruning, reader, rules};
+use crate::{gateways, ingresses, node_state, nodes, pruning, reader, refusals, rules, tls};
 
 const FOREIGN_POLICIES: [(&str, &str); 4] = [
     ("Cilium", "cilium.io/v2/ciliumnetworkpolicies"),
@@ -27,6 +31,13 @@ const FOREIGN_POLICIES: [(&str, &str); 4] = [
     ("Calico", "crd.projectcalico.org/v1/networkpolicies"),
     ("Calico", "crd.projectcalico.org/v1/globalnetworkpolicies"),
 ];
+
+/// The conditions by which a node says that its pods' traffic fails, or by which nothing is known of it.
+const NETWORK_CONDITIONS: [&str; 4] =
+    ["Ready", "NetworkUnavailable", node_problems::POD_NETWORK_PROBLEM, node_problems::PACKET_RULES_PROBLEM];
+/// Those that do not concern the traffic of running pods.
+const HARMLESS_CONDITIONS: [&str; 4] =
+    ["DiskPressure", "MemoryPressure", "PIDPressure", node_problems::CONTAINER_PROBLEM];
 
 /// The value of `--to`.
 enum Target {
@@ -111,8 +122,14 @@ pub async fn explain_connection(
     };
 
     let mut route = Route::default();
-    let mut unseen =
-        follower.evaluate(&mut || route = follow_connection(&near, &far, &source, &target)).await;
+    let mut doubts = Vec::new();
+    let mut follow = || {
+        route = follow_connection(&near, &far, &source, &target);
+        doubts = consult_nodes(&near, &source, &mut route);
+        refusals::revise(&near, &source, &mut route.obstacles);
+    };
+    let mut unseen = follower.evaluate(&mut follow).await;
+    unseen.extend(near.unseen.iter().filter(|unseen| unseen.what == "nodes".into()).cloned());
     unseen.extend(find_foreign_policies(client).await);
     let mut causes = route.obstacles.into_iter().map(Cause::required).collect();
     pruning::prune(&mut causes);
@@ -120,21 +137,57 @@ pub async fn explain_connection(
         follower.complete(Explanation { causes, unseen, ..Explanation::about(&source) }).await;
 
     let staleness = reader.staleness();
-    let verdict = if explanation.causes.iter().any(|cause| cause.is_problem() && !cause.is_guess) {
+    let causes = &explanation.causes;
+    let is_blocked = causes.iter().any(Cause::stops_service);
+    let is_undisputed = doubts.is_empty() && explanation.unseen.is_empty() && staleness.is_none();
+    let verdict = if causes.iter().any(|cause| cause.stops_service() && !cause.is_guess) {
         "cannot reach"
-    } else if explanation.has_problem() {
+    } else if is_blocked {
         "probably cannot reach"
-    } else if !explanation.causes.is_empty() && !route.is_complete {
+    } else if !causes.is_empty() && !explanation.has_problem() && !route.is_complete {
         "cannot yet reach"
-    } else if route.is_complete && explanation.unseen.is_empty() && staleness.is_none() {
+    } else if route.is_complete && is_undisputed {
         "can reach"
     } else {
         "has no obstacle, as far as could be checked, on its way to"
     };
     explanation.state = text!("{} {}", Text::from(verdict), to);
     explanation.steps = route.steps;
-    explanation.add_causes(staleness);
+    explanation.add_causes(doubts.into_iter().chain(staleness));
     Ok(explanation)
+}
+
+/// Adds the problems of the network that the nodes at both ends report. Returns their other problems, which leave a doubt.
+fn consult_nodes(snapshot: &ClusterSnapshot, source: &Value, route: &mut Route) -> Vec<Cause> {
+    let mut names = route.nodes.clone();
+    names.extend(pod_of(snapshot, source).and_then(|pod| pod.spec()["nodeName"].as_str().map(str::to_owned)));
+    // Only some of a Service's pods are followed, and any may get the connection.
+    if let Some((namespace, service)) = &route.service {
+        let slices = snapshot.evidence.get(Request::endpoint_slices(namespace, service)).unwrap_or_default();
+        let endpoints = slices.array_field("items").iter().flat_map(|slice| slice.array_field("endpoints"));
+        let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
+        names.extend(ready.filter_map(|endpoint| endpoint["nodeName"].as_str().map(str::to_owned)));
+    }
+
+    let mut doubts = Vec::new();
+    let names: BTreeSet<&str> = names.iter().map(String::as_str).collect_btree();
+    for name in names {
+        let Some(node) = node_named(snapshot, name) else { continue };
+        for condition in node_state::problem_conditions(node).take(MAX_PARTS) {
+            let because = vec![nodes::condition_cause(node, condition)];
+            let report = |what| Cause::new(what).of_kind(CauseKind::NodeOnRoute).because(because);
+            match condition.type_.as_str() {
+                kind if NETWORK_CONDITIONS.contains(&kind) => {
+                    route
+                        .obstacles
+                        .push(report(text!("node {} does not carry the connection", name)).guess());
+                }
+                kind if HARMLESS_CONDITIONS.contains(&kind) => {}
+                _ => doubts.push(report(text!("node {} is on the way, and has a problem", name)).note()),
+            }
+        }
+    }
+    doubts
 }
 
 /// Says so if a CNI plugin's own policies may be in the way. Without the plugin, most users may not ask.
@@ -268,7 +321,7 @@ fn follow_address(client: &PodSubject<'_>, address: &Address) -> Route {
         if gateways::serves_host(ingress, &address.host)
             || ingresses::backends(ingress)
                 .iter()
-                .any(|backend| ingresses::matches_host(backend.host, &address.host))
+                .any(|backend| tls::matches_host(backend.host, &address.host))
         {
             route.steps = vec![text!(
                 "a route serves {}, provided that DNS resolves it to the ingress controller",

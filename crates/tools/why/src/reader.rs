@@ -15,6 +15,7 @@ use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery, APIVers
 use pod_rules::status;
 use serde_json::Value;
 
+use crate::edits;
 use crate::evidence::Evidence;
 use crate::requests::{Error, read};
 use crate::resource_claims::may_need_devices;
@@ -70,6 +71,11 @@ impl ResourcePath {
         }
     }
 
+    /// The path of a collection in one namespace or all.
+    pub(crate) fn collection_in(&self, namespace: Option<&str>) -> String {
+        namespace.map_or_else(|| self.path.replace("{}", ""), |namespace| self.collection(namespace))
+    }
+
     /// The path of an object.
     pub fn object(&self, namespace: &str, name: &str) -> String {
         format!("{}/{}", self.collection(namespace), escape(name))
@@ -85,21 +91,22 @@ pub async fn read_health(client: &Client) -> Result<String, Error> {
 
 /// The items of a list, each with its API version and kind.
 pub async fn read_items(client: &Client, path: &str) -> Result<Vec<Value>, Error> {
-    let mut list = read(client, path).await?;
-    let kind = list["kind"].str_or_empty();
-    let version = list["apiVersion"].clone();
+    let list = read(client, path).await?;
+    let kind = list.str_field("kind");
     let kind = kind.strip_suffix("List").unwrap_or(kind).to_owned();
-    let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Ok(Vec::new()) };
+    let api_version = list.str_field("apiVersion").to_owned();
+    Ok(into_items(list, &api_version, &kind))
+}
 
-    for item in items.iter_mut().filter_map(Value::as_object_mut) {
-        // Managed fields are half of an object, and no rule reads them from these lists.
-        if let Some(Value::Object(metadata)) = item.get_mut("metadata") {
-            metadata.remove("managedFields");
-        }
-        item.insert("apiVersion".into(), version.clone());
-        item.insert("kind".into(), kind.as_str().into());
+/// The items of a list, with this API version and kind and without their managed fields.
+pub fn into_items(mut list: Value, api_version: &str, kind: &str) -> Vec<Value> {
+    let Some(Value::Array(mut items)) = list.get_mut("items").map(Value::take) else { return Vec::new() };
+    for item in items.iter_mut().filter(|item| item.is_object()) {
+        item["apiVersion"] = api_version.into();
+        item["kind"] = kind.into();
+        edits::shorten(item);
     }
-    Ok(items)
+    items
 }
 
 /// A resource whose path is known without discovery.
@@ -108,6 +115,12 @@ pub struct BuiltInResource {
     /// Such as `apis/apps/v1`.
     pub prefix: &'static str,
     pub plural: &'static str,
+}
+
+impl BuiltInResource {
+    pub fn group(self) -> &'static str {
+        self.prefix.strip_prefix("apis/").and_then(|rest| rest.split('/').next()).unwrap_or_default()
+    }
 }
 
 /// Lists a resource in one namespace or all.
@@ -145,7 +158,7 @@ pub const WORKLOADS: [BuiltInResource; 3] = [
 ];
 
 /// All API groups, with the core group first.
-async fn list_groups(client: &Client) -> Result<Vec<APIGroupDiscovery>, Error> {
+pub async fn list_groups(client: &Client) -> Result<Vec<APIGroupDiscovery>, Error> {
     let mut groups = client.list_core_api_versions_aggregated().await?.items;
     groups.append(&mut client.list_api_groups_aggregated().await?.items);
     Ok(groups)
@@ -166,13 +179,17 @@ fn has_name(resource: &APIResourceDiscovery, name: &str) -> bool {
 
 /// Finds a resource by any of its names. As in kubectl, the first matching group wins.
 pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Error> {
+    find_resource(&list_groups(client).await?, wanted)
+}
+
+pub fn find_resource(groups: &[APIGroupDiscovery], wanted: &str) -> Result<ResourcePath, Error> {
     let wanted = wanted.to_lowercase();
     let (name, wanted_group) = match wanted.split_once('.') {
         Some((name, group)) => (name, Some(group)),
         None => (wanted.as_str(), None),
     };
 
-    for group in &list_groups(client).await? {
+    for group in groups {
         if wanted_group.is_some_and(|wanted| wanted != group_name(group)) {
             continue;
         }
@@ -185,24 +202,48 @@ pub async fn discover(client: &Client, wanted: &str) -> Result<ResourcePath, Err
     Err(Error::NoSuchKind(wanted))
 }
 
-/// The namespaced resources that can be listed and created, each in its preferred version.
-pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, Error> {
-    let mut found = Vec::new();
+/// A resource whose objects are stored, in its preferred version.
+pub struct ListableResource {
+    pub path: ResourcePath,
+    pub group: String,
+    pub api_version: String,
+    pub plural: String,
+    /// In how many versions it is served.
+    pub version_count: usize,
+}
+
+/// The resources that can be listed and created. That leaves out computed ones, such as metrics.
+pub async fn discover_listable(client: &Client) -> Result<Vec<ListableResource>, Error> {
+    let mut found: Vec<ListableResource> = Vec::new();
     for group in &list_groups(client).await? {
-        let mut plurals = Vec::new();
+        let first_of_group = found.len();
         for version in &group.versions {
             for resource in &version.resources {
                 let plural = resource.resource.as_deref().unwrap_or_default();
                 let supports = |wanted: &str| resource.verbs.iter().any(|verb| verb == wanted);
-                let is_namespaced = resource.scope.as_deref() == Some("Namespaced");
-                if is_namespaced && supports("list") && supports("create") && !plurals.contains(&plural) {
-                    plurals.push(plural);
-                    found.push(ResourcePath::new(group, version, resource));
+                if let Some(known) = found[first_of_group..].iter_mut().find(|known| known.plural == plural) {
+                    known.version_count += 1;
+                } else if supports("list") && supports("create") {
+                    let api_version =
+                        format!("{}/{}", group_name(group), version.version.as_deref().unwrap_or_default());
+                    found.push(ListableResource {
+                        path: ResourcePath::new(group, version, resource),
+                        group: group_name(group).to_owned(),
+                        api_version: api_version.trim_start_matches('/').to_owned(),
+                        plural: plural.to_owned(),
+                        version_count: 1,
+                    });
                 }
             }
         }
     }
     Ok(found)
+}
+
+/// The paths of those that are namespaced.
+pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, Error> {
+    let paths = discover_listable(client).await?.into_iter().map(|resource| resource.path);
+    Ok(paths.filter(|path| path.is_namespaced).collect())
 }
 
 /// Lists objects. On failure, returns none and records the error in `unseen`.

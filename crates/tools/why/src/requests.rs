@@ -5,8 +5,12 @@ use futures::AsyncReadExt as _;
 use kube::Client;
 use serde_json::Value;
 
-use crate::metering::TooLarge;
+use crate::metering::{TooLarge, decoded_size};
 use crate::text::{Piece, Quoted, Text};
+
+/// The forms in which a response is accepted.
+pub const JSON: &str = "application/json";
+pub const METADATA_LIST: &str = "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1";
 
 /// A failure to explain an object.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +95,7 @@ fn api_message(error: &kube::Error) -> String {
 
 /// Gets a JSON document.
 pub async fn read(client: &Client, path: &str) -> Result<Value, Error> {
-    read_as(client, path, "application/json").await
+    read_as(client, path, JSON).await
 }
 
 /// Reads no more of an object than shows that it exists: it may be a Secret.
@@ -101,14 +105,20 @@ pub async fn read_metadata(client: &Client, path: &str) -> Result<Value, Error> 
 }
 
 async fn read_as(client: &Client, path: &str, accept: &str) -> Result<Value, Error> {
+    Ok(read_with_size(client, path, accept).await?.0)
+}
+
+/// A JSON document, and the memory that it takes.
+pub async fn read_with_size(client: &Client, path: &str, accept: &str) -> Result<(Value, u64), Error> {
     let request = http::Request::get(path).header(http::header::ACCEPT, accept).body(Vec::new());
     let text = client.request_text(request.map_err(kube::Error::HttpError)?).await?;
-    Ok(api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?)
+    let document = api_machinery::encode::parse_nested(text.as_bytes()).map_err(kube::Error::SerdeError)?;
+    Ok((document, decoded_size(text.as_bytes())))
 }
 
 /// Like [`read_metadata`], for a collection.
 pub async fn list_metadata(client: &Client, path: &str) -> Result<Value, Error> {
-    read_as(client, path, "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1").await
+    read_as(client, path, METADATA_LIST).await
 }
 
 /// Gets a log, which need not be UTF-8. A kubelet that ignores `limitBytes` is cut off.

@@ -36,6 +36,8 @@ pub struct Route {
     pub is_target_known: bool,
     /// The namespace and name of the Service on the way.
     pub service: Option<(String, String)>,
+    /// The nodes of the pods on the way.
+    pub nodes: Vec<String>,
 }
 
 /// A name in the cluster's DNS.
@@ -407,10 +409,8 @@ impl Route {
 
     /// Follows a Service without a selector, such as that of the API server, to its first endpoint.
     fn follow_endpoint(&mut self, client: &PodSubject<'_>, service: &Value) {
-        let selector = format!("kubernetes.io/service-name={}", service.str_at("/metadata/name"));
         let request =
-            Request::list("discovery.k8s.io/v1/endpointslices", service.str_at("/metadata/namespace"))
-                .with("labelSelector", &selector);
+            Request::endpoint_slices(service.str_at("/metadata/namespace"), service.str_at("/metadata/name"));
         let slices = client.snapshot.evidence.get(request).unwrap_or_default();
 
         if let Ok(ip) = slices.str_at("/items/0/endpoints/0/addresses/0").parse() {
@@ -422,6 +422,7 @@ impl Route {
     /// Follows a connection to a pod's own address. The port defaults to the first that it declares or listens on.
     pub fn follow_pod(&mut self, client: &PodSubject<'_>, pod: &PodSubject<'_>, port: Option<Port>) {
         self.is_target_known = true;
+        self.nodes.extend(pod.spec()["nodeName"].as_str().map(str::to_owned));
         let listening = sockets::listening(pod);
         let Some(port) = port.or_else(|| default_port(pod, listening.as_deref())) else { return };
 

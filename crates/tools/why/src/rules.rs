@@ -1,13 +1,19 @@
-//! Selects the rules for an object's kind.
+//! Applies the rules of an object's kind, and then the general ones.
 
+use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::explanation::{Cause, Diagnosis, Explanation, NO_PROBLEM, merge_causes, replace_placeholders};
+use crate::conditions::group_of;
+use crate::explanation::{
+    Cause, Diagnosis, Explanation, NO_PROBLEM, PROBLEM, merge_causes, replace_placeholders,
+};
 use crate::snapshot::{self, ClusterSnapshot};
+use crate::text::Text;
 use crate::{
-    autoscalers, deletion, gateways, generic, helm_charts, helm_releases, ingresses, jobs, network_policies,
-    nodes, permissions, pods, pruning, pvcs, services, suspects, workloads,
+    attempts, autoscalers, deletion, gateways, general, generic, helm_charts, helm_releases, ingresses, jobs,
+    network_policies, nodes, oom_kills, permissions, pods, pruning, pvcs, refusals, services, suspects,
+    workloads,
 };
 
 /// How many levels of owned objects are explained. Owner references may form a cycle.
@@ -25,18 +31,6 @@ pub fn explain(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
     let mut explanation = diagnose_with_dependents(snapshot, object, MAX_OWNER_DEPTH);
     if explanation.has_problem() && object["metadata"]["deletionTimestamp"].is_null() {
-        // These states would read as good news.
-        let workloads::Availability { available, desired } = workloads::availability(object);
-        let is_good_news = match explanation.kind.as_str() {
-            "Deployment" | "StatefulSet" | "DaemonSet" => available >= desired && desired > 0,
-            "Service" => !explanation.state.starts_with("has 0 "),
-            "Ingress" => !object.array_at("/status/loadBalancer/ingress").is_empty(),
-            _ => false,
-        };
-        if is_good_news {
-            explanation.state = text!("{}, but has a problem", explanation.state);
-        }
-
         explanation.is_down = is_down(object);
         // A change that has yet to reach the pods is not the cause, and may be the cure.
         if !explanation.causes.iter().any(Cause::blocks_change) {
@@ -45,7 +39,19 @@ pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value) -> Explanation {
     }
 
     pruning::prune(&mut explanation.causes);
+    refusals::revise(snapshot, object, &mut explanation.causes);
     explanation
+}
+
+/// Whether the state that the rules of its kind give an object reads as good news even beside a problem.
+fn is_good_news(object: &Value, state: &Text) -> bool {
+    let workloads::Availability { available, desired } = workloads::availability(object);
+    match meta::kind(object) {
+        "Deployment" | "StatefulSet" | "DaemonSet" => available >= desired && desired > 0,
+        "Service" => !state.starts_with("has 0 "),
+        "Ingress" => !object.array_at("/status/loadBalancer/ingress").is_empty(),
+        _ => false,
+    }
 }
 
 /// Whether an object with a problem serves nothing.
@@ -69,13 +75,36 @@ fn is_down(object: &Value) -> bool {
 
 fn diagnose_with_dependents(snapshot: &ClusterSnapshot, object: &Value, depth: usize) -> Explanation {
     let dependents = || causes_of_dependents(snapshot, object, depth);
-    let (state, mut causes) = match deletion::pending_cause(snapshot, object, &dependents) {
+    let (mut state, mut causes) = match deletion::pending_cause(snapshot, object, &dependents) {
         Some(ending) => ("is being deleted".into(), vec![ending]),
         None => diagnose_by_kind(snapshot, object)
             .unwrap_or_else(|| generic::diagnose(snapshot, object, dependents())),
     };
-
     causes.extend(pvcs::failed_deletion(snapshot, object));
+    let had_problem = causes.iter().any(Cause::is_problem);
+
+    // Much fails in an object that is on its way out, which matters only if it stays. `pods` applies the general rules itself,
+    // since workloads get there directly.
+    let is_deleting = meta::is_deleting(object);
+    let is_pod = meta::api_version(object) == "v1" && meta::kind(object) == "Pod";
+    let needs_general_rules = if is_deleting { had_problem } else { !is_pod };
+    if needs_general_rules {
+        general::extend(snapshot, object, &mut causes);
+        causes.extend(oom_kills::of_replaced_pods(snapshot, object, &causes));
+    }
+    if !is_deleting && attempts::is_history(snapshot, object) {
+        state = "has ended".into();
+        causes = causes.into_iter().map(Cause::note).collect();
+    }
+
+    if !is_deleting && causes.iter().any(Cause::is_problem) {
+        if state == NO_PROBLEM.into() {
+            state = PROBLEM.into();
+        } else if !had_problem || is_good_news(object, &state) {
+            state = text!("{}, but has a problem", state);
+        }
+    }
+
     causes.extend(network_policies::causes(snapshot, object).into_iter().map(Cause::note));
     Explanation {
         state,
@@ -112,8 +141,7 @@ fn diagnose_network_policy(snapshot: &ClusterSnapshot, policy: &Value) -> Diagno
 
 /// `None` if the kind has no rules of its own, or the object does not decode.
 fn diagnose_by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagnosis> {
-    let group = object["apiVersion"].str_or_empty().rsplit_once('/').map_or("", |(group, _)| group);
-    match (group, object["kind"].str_or_empty()) {
+    match (group_of(object), object["kind"].str_or_empty()) {
         ("", "Pod") => snapshot::decode_as(object).map(|pod| pods::diagnose(snapshot, &pod)),
         ("", "PersistentVolumeClaim") => {
             snapshot::decode_as(object).map(|claim| pvcs::diagnose(snapshot, &claim))
@@ -122,7 +150,7 @@ fn diagnose_by_kind(snapshot: &ClusterSnapshot, object: &Value) -> Option<Diagno
         ("policy", "PodDisruptionBudget") => {
             snapshot::decode_as(object).map(|budget| workloads::diagnose_disruption_budget(snapshot, &budget))
         }
-        ("", "Secret" | "ConfigMap") if helm_releases::is_pending(object) => {
+        ("", "Secret" | "ConfigMap") if helm_releases::is_unsettled(object) => {
             Some(helm_releases::diagnose(snapshot, object))
         }
         ("", "Service") => Some(services::diagnose(snapshot, object)),

@@ -22,6 +22,7 @@ use pod_rules::{status, volumes};
 use serde_json::Value;
 
 use crate::evidence::Evidence;
+use crate::node_state;
 use crate::text::{Quoted, Text};
 use crate::unseen::Unseen;
 
@@ -117,8 +118,10 @@ pub fn event_text(event: &Event) -> Text {
     Quoted::new(&[reason, ": ", message.trim()].concat()).into()
 }
 
-fn event_time(event: &Event) -> Option<Timestamp> {
-    let last = event.last_timestamp.as_ref().map(|time| time.0);
+/// The time of an event's last repetition.
+pub fn event_time(event: &Event) -> Option<Timestamp> {
+    let observed = event.series.as_ref().and_then(|series| series.last_observed_time.as_ref());
+    let last = observed.map(|time| time.0).or(event.last_timestamp.as_ref().map(|time| time.0));
     last.or(event.event_time.as_ref().map(|time| time.0))
         .or(event.first_timestamp.as_ref().map(|time| time.0))
 }
@@ -200,6 +203,11 @@ impl ClusterSnapshot {
     /// Checks the same limits without counting, for a step that is cheap but may be repeated very often.
     pub(crate) fn has_time(&self) -> bool {
         self.evidence.allows(0)
+    }
+
+    /// Whether it is known to be a cluster of `skiff cluster`, for which some advice differs.
+    pub(crate) fn is_local_cluster(&self) -> bool {
+        self.nodes.iter().any(|node| node_state::is_of_local_cluster(node))
     }
 
     /// The cluster-scoped part, which all namespaces share.
@@ -324,7 +332,8 @@ impl ClusterSnapshot {
 
     /// The seconds since the first of an event's repetitions.
     pub(crate) fn first_event_age(&self, event: &Event) -> i64 {
-        self.age(event.first_timestamp.as_ref().map(|time| time.0).or(event_time(event)))
+        let first = event.first_timestamp.as_ref().map(|time| time.0);
+        self.age(first.or(event.event_time.as_ref().map(|time| time.0)).or(event_time(event)))
     }
 
     fn age(&self, time: Option<Timestamp>) -> i64 {

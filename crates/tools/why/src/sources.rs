@@ -249,7 +249,8 @@ pub fn missing(snapshot: &ClusterSnapshot, namespace: &str, kind: Kind, name: &s
     }
 
     let cause = Cause::new(text!("{} {} does not exist", kind.name, name));
-    let cause = cause.of_kind(if kind == SECRET { CauseKind::MissingSecret } else { CauseKind::Other });
+    let cause =
+        cause.of_kind(if kind == SECRET { CauseKind::MissingSecret } else { CauseKind::MissingObject });
     if kind == SECRET
         && let Some(creator) = external_secret_for(snapshot, namespace, name)
     {

@@ -310,7 +310,7 @@ pub fn unavailability_causes(snapshot: &ClusterSnapshot, workload: &Value, desir
 /// The problems of pods or, if they have none, what the terminating ones wait for: a successor may wait for them.
 pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
     let problems = pods::problems(snapshot, pods);
-    if !problems.is_empty() {
+    if problems.iter().any(Cause::is_problem) {
         return problems;
     }
 
@@ -323,7 +323,10 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
             causes.push(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)));
         }
     }
-    merge_causes(causes)
+
+    // Notes about the other pods must not hide a deletion that hangs.
+    causes.retain(|cause| problems.is_empty() || cause.is_problem());
+    [problems, merge_causes(causes)].concat()
 }
 
 /// Why the workloads whose pods would have these labels have none.

@@ -9,6 +9,7 @@ use pod_rules::{local_path, volumes};
 
 use super::{command, destination, name, namespace, stranded};
 use crate::backup_state::{Flaw, Restorable, flaws};
+use crate::cause_kind::CauseKind;
 use crate::explanation::Cause;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, format_seconds};
@@ -44,6 +45,7 @@ pub fn problems(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, statu
     let is_expected = status.protection == Protection::Scheduled && status.backup_failure.is_none();
     if is_expected && delay > MAX_DELAY_SECONDS && !is_running {
         let cause = Cause::new(text!("its scheduled backup is {} overdue", format_seconds(delay)))
+            .of_kind(CauseKind::MissedSchedule)
             .because(lack_of_backups(status))
             .fix("Check that its node is ready, and read the server's log. To take one now");
         causes.push(cause.command(Effect::MayFix, command(Action::Backup, claim)));

@@ -144,5 +144,5 @@ async fn only_those_with_a_problem_are_listed() {
 
     let mut names: Vec<&str> = found.iter().map(|(_, explanation)| explanation.name.as_str()).collect();
     names.sort_unstable();
-    assert_eq!(names, ["db", "failed", "login", "nightly", "thin"]);
+    assert_eq!(names, ["db", "failed", "limits", "login", "nightly", "thin"]);
 }

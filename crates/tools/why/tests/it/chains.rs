@@ -49,14 +49,25 @@ fn discovery(objects: &[Value], core: bool) -> Value {
         let version = object["apiVersion"].as_str().expect("a version");
         let (group, version) = version.split_once('/').unwrap_or(("", version));
         let scope = if object["metadata"]["namespace"].is_string() { "Namespaced" } else { "Cluster" };
-        let resource =
-            json!({"resource": plural(object), "responseKind": {"kind": object["kind"]}, "scope": scope});
+        let kind = json!({"kind": object["kind"]});
+        let resource = json!({"resource": plural(object), "responseKind": kind, "scope": scope, "verbs": ["create", "list"]});
         json!({"metadata": {"name": group}, "versions": [{"version": version, "resources": [resource]}]})
     });
-    json!({"items": groups.collect::<Vec<_>>()})
+
+    let mut distinct = Vec::new();
+    for group in groups {
+        if !distinct.contains(&group) {
+            distinct.push(group);
+        }
+    }
+    json!({"items": distinct})
 }
 
 fn respond(objects: &[Value], path: &str) -> Option<Value> {
+    let of_group = |object: &&Value| {
+        let version = object["apiVersion"].as_str().expect("a version");
+        path.starts_with(&format!("/apis/{version}/")) || path.starts_with(&format!("/api/{version}/"))
+    };
     let parts: Vec<&str> = path.split('/').skip(if path.starts_with("/apis") { 4 } else { 3 }).collect();
     let (namespace, resource, name) = match parts[..] {
         [] => return Some(discovery(objects, path == "/api")),
@@ -65,7 +76,7 @@ fn respond(objects: &[Value], path: &str) -> Option<Value> {
         }
         [resource, ref name @ ..] => (None, resource, name.first().copied()),
     };
-    let mut found = objects.iter().filter(|object| {
+    let mut found = objects.iter().filter(of_group).filter(|object| {
         plural(object) == resource
             && namespace.is_none_or(|namespace| object["metadata"]["namespace"] == namespace)
     });
@@ -100,10 +111,23 @@ fn respond_to(objects: &[Value], uri: &http::Uri) -> Option<String> {
 }
 
 pub fn api_of(objects: Vec<Value>) -> Client {
+    api_refusing(objects, "", 403)
+}
+
+/// Responds with `refusal` to all requests for one resource.
+pub fn api_refusing(objects: Vec<Value>, resource: &'static str, refusal: u16) -> Client {
     let service = tower::service_fn(move |request: http::Request<Body>| {
-        let missing = json!({"kind": "Status", "status": "Failure", "code": 404, "message": "not found"});
-        let (code, body) =
-            respond_to(&objects, request.uri()).map_or((404, missing.to_string()), |body| (200, body));
+        let failure = |code: u16, message: &str| {
+            (
+                code,
+                json!({"kind": "Status", "status": "Failure", "code": code, "message": message}).to_string(),
+            )
+        };
+        let (code, body) = if request.uri().path().split('/').skip(1).any(|segment| segment == resource) {
+            failure(refusal, if refusal == 403 { "forbidden" } else { "broken" })
+        } else {
+            respond_to(&objects, request.uri()).map_or(failure(404, "not found"), |body| (200, body))
+        };
         let response = http::Response::builder().status(code).body(Body::from(body.into_bytes()));
         async move { response }
     });
@@ -140,7 +164,15 @@ async fn objects_of_unlisted_owners_and_cluster_scoped_ones_are_listed() {
     let found: Vec<String> = found.iter().map(|(_, one)| format!("{} {}", one.kind, one.name)).collect();
     assert_eq!(
         found,
-        ["Deployment hook", "Deployment web", "Service hook", "Namespace old", "HorizontalPodAutoscaler web"]
+        [
+            "Deployment hook",
+            "Deployment web",
+            "ValidatingWebhookConfiguration policy",
+            "Service hook",
+            "Namespace old",
+            "Widget w",
+            "HorizontalPodAutoscaler web"
+        ]
     );
 }
 

@@ -2,8 +2,10 @@
 
 mod add_ons;
 mod captured;
+mod certificates;
 mod chains;
 mod devices;
+mod general;
 mod harm;
 mod hostile;
 mod requesting;

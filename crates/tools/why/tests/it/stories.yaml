@@ -482,11 +482,9 @@ says: |
     Container a: its image myapp is not available: “pull access denied”
     -> The node has this image, but imagePullPolicy is Always, the default with the tag latest or no tag. If the node's copy is recent enough, set it to IfNotPresent.
     Container b: its image other is not available: “network is unreachable”
-    -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
+    -> Check the registry's name, that it is up, and that the node can reach it, also through its proxy or mirror. To use an image that was loaded into the node, set imagePullPolicy to IfNotPresent.
     Container c: its image myapp:1 is not available: “network is unreachable”
-      probably the name or tag is wrong: the node has myapp
-      -> Correct it, or load the image.
-    -> Check the name, and that the node can reach the registry: a local cluster needs network access, from --internet or `skiff cluster network on`.
+    -> Check the registry's name, that it is up, and that the node can reach it, also through its proxy or mirror.
 ---
 # A large image that is being pulled, and a corrupt one.
 objects:
@@ -760,7 +758,7 @@ objects:
 says: |
   Pod default/stick is not running.
     Container c: it waits for a volume: “Failed: Error: hostPath type check failed: /dev/ttyUSB0 does not exist”
-    -> If a disk or device belongs at that path on the node, bring it back: a new directory would be empty. Otherwise create the path, or change the hostPath's type. A local cluster's nodes do not see your own files.
+    -> If a disk or device belongs at that path on the node, bring it back: a new directory would be empty. Otherwise create the path, or change the hostPath's type.
 ---
 objects:
 - apiVersion: v1

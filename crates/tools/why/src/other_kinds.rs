@@ -1,0 +1,236 @@
+//! Lists the objects of all further kinds that the API server has, for a list of problems.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use api_client::path::escape;
+use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use futures::StreamExt as _;
+use k8s_openapi::api::core::v1::Event;
+use kube::Client;
+use serde_json::{Value, json};
+use small_code::CollectBTree;
+
+use crate::reader::{self, BuiltInResource, ListableResource};
+use crate::requests::{self, Error};
+use crate::unseen::Unseen;
+use crate::{similar, warnings};
+
+const MAX_CONCURRENT_LISTS: usize = 8;
+const PAGE_SIZE: usize = 200;
+/// A conversion webhook that does not respond holds up the lists of its kind.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+const CRDS: &str = "customresourcedefinitions";
+/// Built-in resources that are large or many, and have no status or references. Their metadata shows which ones to examine.
+const BY_METADATA: [&str; 13] = [
+    "clusterroles",
+    "configmaps",
+    "controllerrevisions",
+    CRDS,
+    "endpoints",
+    "endpointslices",
+    "ipaddresses",
+    "leases",
+    "podtemplates",
+    "resourceslices",
+    "roles",
+    "secrets",
+    "serviceaccounts",
+];
+
+/// What was read, and what could not be.
+#[derive(Default)]
+pub struct Listing {
+    pub objects: Vec<Value>,
+    /// The resources that the user may not list, in one entry.
+    pub forbidden: Option<Unseen>,
+    pub failures: Vec<Unseen>,
+}
+
+enum Failure {
+    Request(Error),
+    TimedOut,
+    OverLimit,
+}
+
+struct Lister<'a> {
+    client: &'a Client,
+    namespace: Option<&'a str>,
+    resources: &'a [ListableResource],
+    /// The UIDs of the objects that have a warning, or their names if it has no UID.
+    warned: BTreeSet<&'a str>,
+    max_bytes: u64,
+    bytes: AtomicU64,
+}
+
+/// Lists all but the `known` resources, until the responses decode to `max_bytes`.
+pub async fn list(
+    client: &Client,
+    namespace: Option<&str>,
+    known: &[BuiltInResource],
+    events: &[Event],
+    max_bytes: u64,
+) -> Listing {
+    let mut listing = Listing::default();
+    let resources = reader::discover_listable(client).await.unwrap_or_else(|error| {
+        listing.failures.push(Unseen::failed("further kinds", &error));
+        Vec::new()
+    });
+
+    let warned = events.iter().filter(|event| warnings::is_warning(event));
+    let warned =
+        warned.filter_map(|event| warnings::subject_uid(event).or(event.involved_object.name.as_deref()));
+    let lister = Lister {
+        client,
+        namespace,
+        resources: &resources,
+        warned: warned.collect_btree(),
+        max_bytes,
+        bytes: 0.into(),
+    };
+
+    // Those with a status come first, in case the limit is reached.
+    let (last, first): (Vec<_>, Vec<_>) = resources
+        .iter()
+        .filter(|resource| is_wanted(resource, namespace, known))
+        .partition(|resource| is_listed_by_metadata(resource));
+    let wanted = [first, last].concat();
+    let lists = Vec::from_iter(wanted.iter().map(|resource| lister.list(resource)));
+    let outcomes: Vec<_> = futures::stream::iter(lists).buffered(MAX_CONCURRENT_LISTS).collect().await;
+
+    let mut forbidden = Vec::new();
+    let mut left_out = Vec::new();
+    for (resource, (objects, failure)) in wanted.iter().zip(outcomes) {
+        listing.objects.extend(objects);
+        let plural = resource.plural.as_str();
+        match failure {
+            Some(Failure::Request(error)) if error.is_forbidden() => forbidden.push(plural),
+            // Its CRD has just been deleted.
+            Some(Failure::Request(error)) if error.is_not_found() => {}
+            Some(Failure::Request(error)) => {
+                listing.failures.push(Unseen::failed(text!("{}", plural), &error))
+            }
+            Some(Failure::TimedOut) => {
+                listing.failures.push(Unseen::because(text!("{}", plural), "the request timed out"))
+            }
+            Some(Failure::OverLimit) => left_out.push(plural),
+            None => {}
+        }
+    }
+
+    if !forbidden.is_empty() {
+        listing.forbidden = Some(Unseen::because(similar::list(&forbidden), "forbidden"));
+    }
+    if !left_out.is_empty() {
+        let limit = text!("further kinds are read only up to {} MiB", max_bytes >> 20);
+        listing.failures.push(Unseen::because(text!("all {}", similar::list(&left_out)), limit));
+    }
+    add_unlisted_subjects(&mut listing.objects, events);
+    listing
+}
+
+fn is_built_in(resource: &ListableResource) -> bool {
+    !resource.group.contains('.') || resource.group.ends_with(".k8s.io")
+}
+
+fn is_listed_by_metadata(resource: &ListableResource) -> bool {
+    is_built_in(resource) && BY_METADATA.contains(&resource.plural.as_str())
+}
+
+fn is_wanted(resource: &ListableResource, namespace: Option<&str>, known: &[BuiltInResource]) -> bool {
+    let is_known =
+        known.iter().any(|known| known.plural == resource.plural && known.group() == resource.group);
+    let is_event = resource.plural == "events" && is_built_in(resource);
+    !is_known && !is_event && (resource.path.is_namespaced || namespace.is_none())
+}
+
+/// Skiff's components report on a manifest by the name of a ConfigMap, which need not exist.
+fn add_unlisted_subjects(objects: &mut Vec<Value>, events: &[Event]) {
+    let mut unlisted = BTreeSet::new();
+    for event in
+        events.iter().filter(|event| warnings::is_warning(event) && warnings::subject_uid(event).is_none())
+    {
+        let subject = &event.involved_object;
+        if let (Some("ConfigMap"), Some(name)) = (subject.kind.as_deref(), subject.name.as_deref()) {
+            unlisted.insert((
+                event.metadata.namespace.as_deref().unwrap_or_default().to_owned(),
+                name.to_owned(),
+            ));
+        }
+    }
+    for object in objects.iter().filter(|object| meta::kind(object) == "ConfigMap") {
+        unlisted.remove(&(meta::namespace(object).to_owned(), meta::name(object).to_owned()));
+    }
+
+    for (namespace, name) in unlisted {
+        objects.push(json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"namespace": namespace, "name": name}}));
+    }
+}
+
+impl Lister<'_> {
+    /// The objects of one resource that need examining, as far as they could be read.
+    async fn list(&self, resource: &ListableResource) -> (Vec<Value>, Option<Failure>) {
+        let mut objects = Vec::new();
+        let failure = self.read_pages(resource, &mut objects).await.err();
+        (objects, failure)
+    }
+
+    async fn read_pages(&self, resource: &ListableResource, objects: &mut Vec<Value>) -> Result<(), Failure> {
+        let by_metadata = is_listed_by_metadata(resource);
+        let accept = if by_metadata { requests::METADATA_LIST } else { requests::JSON };
+        let collection = resource.path.collection_in(self.namespace);
+
+        let mut query = format!("limit={PAGE_SIZE}");
+        loop {
+            let page = self.read(&format!("{collection}?{query}"), accept).await?;
+            let token = escape(page.str_at("/metadata/continue")).to_string();
+
+            for item in reader::into_items(page, &resource.api_version, &resource.path.kind) {
+                if !by_metadata {
+                    objects.push(item);
+                } else if !self.needs_examining(resource, &item) {
+                    continue;
+                } else if resource.plural == CRDS {
+                    match self.read(&resource.path.object("", meta::name(&item)), requests::JSON).await {
+                        Err(Failure::Request(error)) if error.is_not_found() => {}
+                        crd => objects.push(crd?),
+                    }
+                } else {
+                    objects.push(item);
+                }
+            }
+
+            if token.is_empty() {
+                return Ok(());
+            }
+            query = format!("limit={PAGE_SIZE}&continue={token}");
+        }
+    }
+
+    fn needs_examining(&self, resource: &ListableResource, item: &Value) -> bool {
+        // A CRD that is served in just one version is established, and converts nothing.
+        let is_plain_crd = |served: &ListableResource| {
+            served.version_count == 1
+                && meta::name(item).split_once('.') == Some((&served.plural, &served.group))
+        };
+        meta::is_deleting(item)
+            || self.warned.contains(meta::uid(item))
+            || self.warned.contains(meta::name(item))
+            || (resource.plural == CRDS && !self.resources.iter().any(is_plain_crd))
+    }
+
+    async fn read(&self, path: &str, accept: &str) -> Result<Value, Failure> {
+        if self.bytes.load(Ordering::Relaxed) > self.max_bytes {
+            return Err(Failure::OverLimit);
+        }
+
+        let reading =
+            tokio::time::timeout(REQUEST_TIMEOUT, requests::read_with_size(self.client, path, accept));
+        let (response, size) = reading.await.map_err(|_| Failure::TimedOut)?.map_err(Failure::Request)?;
+        self.bytes.fetch_add(size, Ordering::Relaxed);
+        Ok(response)
+    }
+}

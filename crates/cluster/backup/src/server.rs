@@ -70,15 +70,8 @@ impl StepReporter {
 
     /// Runs the step. One that hangs, as on a lost share, never gets to report a failure.
     async fn watch<T>(&self, step: impl Future<Output = T>) -> T {
-        let mut step = Box::pin(step);
-        if let Ok(outcome) = tokio::time::timeout(STALL_TIMEOUT, &mut step).await {
-            return outcome;
-        }
-        self.report(
-            Err(anyhow::anyhow!("it has not finished within an hour")),
-            "a scheduled snapshot is stalled",
-        );
-        step.await
+        let stall = || Err(anyhow::anyhow!("it has not finished within an hour"));
+        run_and_notice_stall(step, || self.report(stall(), "a scheduled snapshot is stalled")).await
     }
 
     fn report(&self, outcome: Result<()>, failure: &str) {
@@ -89,6 +82,15 @@ impl StepReporter {
         }
         self.problem.set(error);
     }
+}
+
+async fn run_and_notice_stall<T>(step: impl Future<Output = T>, on_stall: impl FnOnce()) -> T {
+    let mut step = Box::pin(step);
+    if let Ok(outcome) = tokio::time::timeout(STALL_TIMEOUT, &mut step).await {
+        return outcome;
+    }
+    on_stall();
+    step.await
 }
 
 async fn save_from_store(
@@ -374,5 +376,24 @@ impl Write for ChannelWriter {
 
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_that_stalls_is_reported_and_still_finishes() {
+        for (duration, expected) in [(STALL_TIMEOUT / 2, false), (STALL_TIMEOUT * 2, true)] {
+            let step = async {
+                tokio::time::sleep(duration).await;
+                "saved"
+            };
+            let mut is_reported = false;
+
+            assert_eq!(run_and_notice_stall(step, || is_reported = true).await, "saved");
+            assert_eq!(is_reported, expected);
+        }
     }
 }

@@ -124,3 +124,61 @@ mod tests {
         assert!(settings[KUBE_DNS]["stubDomains"].contains("corp.example"));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use api_machinery::clock::Clock;
+    use api_machinery::entropy::Entropy;
+    use kube::client::Body;
+    use serde_json::json;
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    /// An API whose `coredns-custom` never changes and has an invalid entry. It signals each write of an event.
+    fn api(events: mpsc::UnboundedSender<()>) -> kube::Client {
+        let service = tower::service_fn(move |request: http::Request<Body>| {
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            if request.uri().path().contains("/events") {
+                events.send(()).expect("the test listens");
+            }
+
+            let metadata = json!({"name": COREDNS_CUSTOM, "namespace": NAMESPACE, "resourceVersion": "1"});
+            let config_map = json!({"metadata": metadata, "data": {"odd.server": "odd.example { whoami }"}});
+            let items = Vec::from_iter(query.contains(COREDNS_CUSTOM).then_some(config_map));
+            let body = json!({"metadata": {"resourceVersion": "1"}, "items": items}).to_string();
+            async move {
+                if query.contains("watch=") {
+                    std::future::pending::<()>().await;
+                }
+                http::Response::builder().body(Body::from(body.into_bytes()))
+            }
+        });
+        kube::Client::new(service, NAMESPACE)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_warning_about_an_unchanged_config_map_is_repeated() {
+        let (sender, mut events) = mpsc::unbounded_channel();
+        let context = Context {
+            client: api(sender),
+            clock: Clock::system(),
+            entropy: Entropy::seeded(7),
+            tasks: Default::default(),
+            shutdown: Default::default(),
+        };
+        let desired = watch::Sender::default();
+        let following = follow(&context, "cluster.local", &[], &desired, SavedFile::new(None, FILE));
+
+        // The first warning and the recorder's retries are over by then.
+        let repetition = async {
+            tokio::time::sleep(REPEAT_INTERVAL * 3 / 2).await;
+            while events.try_recv().is_ok() {}
+            tokio::time::timeout(REPEAT_INTERVAL, events.recv()).await
+        };
+        tokio::select! {
+            () = following => panic!("it never returns"),
+            repetition = repetition => assert_eq!(repetition, Ok(Some(()))),
+        }
+    }
+}

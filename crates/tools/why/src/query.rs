@@ -345,9 +345,10 @@ async fn find_unhealthy(
         }
     }
 
-    // A Service or an Ingress usually fails because of a workload, so that comes first.
+    // A Service, an Ingress or a webhook usually fails because of a workload, so that comes first.
     found.stable_sort_by_key(|explanation| {
-        let is_dependent = matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute");
+        let is_dependent = matches!(explanation.kind.as_str(), "Service" | "Ingress" | "HTTPRoute")
+            || explanation.kind.ends_with("WebhookConfiguration");
         (Reverse(explanation.severity()), is_dependent)
     });
     Ok(Found { explanations: found, unseen, unlisted: others.failures })

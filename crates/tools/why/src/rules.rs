@@ -48,6 +48,7 @@ fn is_good_news(object: &Value, state: &Text) -> bool {
     let workloads::Availability { available, desired } = workloads::availability(object);
     match meta::kind(object) {
         "Deployment" | "StatefulSet" | "DaemonSet" => available >= desired && desired > 0,
+        "CronJob" => object["status"]["lastScheduleTime"].is_string(),
         "Service" => !state.starts_with("has 0 "),
         "Ingress" => !object.array_at("/status/loadBalancer/ingress").is_empty(),
         _ => false,

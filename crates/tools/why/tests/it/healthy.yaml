@@ -29,7 +29,7 @@
 - apiVersion: batch/v1
   kind: CronJob
   metadata: {name: resumed, managedFields: [{time: '@20'}]}
-  spec: {schedule: '@hourly', startingDeadlineSeconds: 60}
+  spec: {schedule: '0 * * * *', startingDeadlineSeconds: 60}
   status: {lastScheduleTime: '@90000'}
 
 # cert-manager, after a first request that failed.

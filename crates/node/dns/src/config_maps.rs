@@ -1,6 +1,6 @@
 //! Watches the ConfigMaps with stub domains, passes them on, and reports invalid entries as events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,16 +55,16 @@ pub(crate) async fn follow(
         informers.iter().map(|(_, informer)| informer.synced()).collect();
     let events = Recorder::new(context, "cluster-dns", None);
     let mut reported_versions: BTreeMap<&str, Option<String>> = BTreeMap::new();
-    let mut has_problems = false;
+    let mut invalid = BTreeSet::new();
     loop {
         let is_repetition = tokio::select! {
             () = changed.notified() => false,
             Some(()) = first_lists.next() => false,
             // Events expire, and `skiff why` knows of a skipped entry only from them.
-            () = tokio::time::sleep(REPEAT_INTERVAL), if has_problems => true,
+            () = tokio::time::sleep(REPEAT_INTERVAL), if !invalid.is_empty() => true,
         };
 
-        has_problems = false;
+        let were_invalid = std::mem::take(&mut invalid);
         let mut parser = Parser::new(domain, own_addresses);
         for (name, informer) in &informers {
             let has_synced = informer.has_synced();
@@ -77,7 +77,12 @@ pub(crate) async fn follow(
 
             let Some(config_map) = config_map else { continue };
             let version = config_map.metadata.resource_version.clone();
-            has_problems |= !problems.is_empty();
+            if !problems.is_empty() {
+                invalid.insert(*name);
+            } else if were_invalid.contains(name) {
+                let note = "All entries are valid again".to_owned();
+                events.event(&reference(&*config_map), EventType::Normal, "ValidDNSConfig", note);
+            }
             if reported_versions.insert(*name, version.clone()) == Some(version) && !is_repetition {
                 continue;
             }

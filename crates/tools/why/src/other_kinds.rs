@@ -185,21 +185,21 @@ impl Lister<'_> {
 
         let mut query = format!("limit={PAGE_SIZE}");
         loop {
-            let page = self.read(&format!("{collection}?{query}"), accept).await?;
+            let mut page = self.read(&format!("{collection}?{query}"), accept).await?;
             let token = escape(page.str_at("/metadata/continue")).to_string();
 
+            if by_metadata && let Some(Value::Array(items)) = page.get_mut("items") {
+                items.retain(|item| self.needs_examining(resource, item));
+            }
+
             for item in reader::into_items(page, &resource.api_version, &resource.path.kind) {
-                if !by_metadata {
+                if !by_metadata || resource.plural != CRDS {
                     objects.push(item);
-                } else if !self.needs_examining(resource, &item) {
                     continue;
-                } else if resource.plural == CRDS {
-                    match self.read(&resource.path.object("", meta::name(&item)), requests::JSON).await {
-                        Err(Failure::Request(error)) if error.is_not_found() => {}
-                        crd => objects.push(crd?),
-                    }
-                } else {
-                    objects.push(item);
+                }
+                match self.read(&resource.path.object("", meta::name(&item)), requests::JSON).await {
+                    Err(Failure::Request(error)) if error.is_not_found() => {}
+                    crd => objects.push(crd?),
                 }
             }
 
@@ -211,15 +211,26 @@ impl Lister<'_> {
     }
 
     fn needs_examining(&self, resource: &ListableResource, item: &Value) -> bool {
-        // A CRD that is served in just one version is established, and converts nothing.
-        let is_plain_crd = |served: &ListableResource| {
-            served.version_count == 1
-                && meta::name(item).split_once('.') == Some((&served.plural, &served.group))
-        };
         meta::is_deleting(item)
             || self.warned.contains(meta::uid(item))
             || self.warned.contains(meta::name(item))
-            || (resource.plural == CRDS && !self.resources.iter().any(is_plain_crd))
+            || (resource.plural == CRDS && !self.is_plain_crd(item))
+    }
+
+    /// Whether a CRD is established and has no conversion webhook, by its metadata. Its schemas may have megabytes.
+    fn is_plain_crd(&self, crd: &Value) -> bool {
+        let name = meta::name(crd).split_once('.');
+        let mut served = self.resources.iter();
+        let Some(served) = served.find(|served| name == Some((&served.plural, &served.group))) else {
+            return false;
+        };
+
+        match crd.array_at("/metadata/managedFields") {
+            [] => served.version_count == 1,
+            writes => {
+                writes.iter().all(|write| write.pointer("/fieldsV1/f:spec/f:conversion/f:webhook").is_none())
+            }
+        }
     }
 
     async fn read(&self, path: &str, accept: &str) -> Result<Value, Failure> {

@@ -189,10 +189,9 @@ fn standing(snapshot: &ClusterSnapshot, object: &Value, event: &Event, later: &[
         return Standing::Background;
     }
 
-    // Such an object has only its content, and this is still the content that was complained of.
+    // It still has the content that was complained of.
     let version = event.involved_object.resource_version.as_deref();
-    let is_about_content = matches!((group_of(object), meta::kind(object)), ("", "ConfigMap" | "Secret"))
-        && version == Some(meta::resource_version(object));
+    let is_about_content = has_only_content(object) && version == Some(meta::resource_version(object));
     let current_seconds = match count(event) {
         _ if component(event) == "addon-controller" => CURRENT_SECONDS_OF_MANIFESTS,
         1 => CURRENT_SECONDS,
@@ -225,11 +224,15 @@ fn was_edited_since(snapshot: &ClusterSnapshot, object: &Value, event: &Event) -
         return false;
     }
 
-    let edit_age = snapshot.seconds_since(last_edit(object));
-    let age = snapshot.event_age(event);
-    // A repeated event keeps the version of its first time.
+    // Managed fields have no time for an edit that only removes something. Without a status, every new version is an edit.
+    // A repeated event keeps the version of its first time, though.
     let version = event.involved_object.resource_version.as_deref().unwrap_or_default();
     let is_of_other_version =
         !version.is_empty() && version != meta::resource_version(object) && count(event) == 1;
-    edit_age < age || (edit_age == age && is_of_other_version && object["status"].is_null())
+    (is_of_other_version && has_only_content(object))
+        || snapshot.seconds_since(last_edit(object)) < snapshot.event_age(event)
+}
+
+fn has_only_content(object: &Value) -> bool {
+    matches!((group_of(object), meta::kind(object)), ("", "ConfigMap" | "Secret"))
 }

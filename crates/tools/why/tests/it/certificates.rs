@@ -102,7 +102,11 @@ fn holders(pem: &str, bundle: &str) -> Vec<Value> {
   kind: MutatingWebhookConfiguration
   webhooks: [{{name: a.example, clientConfig: &config {{caBundle: {bundle}, service: {{namespace: shop, name: hook}}}}}}]
 - {{apiVersion: apiregistration.k8s.io/v1, kind: APIService, spec: *config}}
-- {{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, spec: {{conversion: {{webhook: {{clientConfig: *config}}}}}}}}"
+- {{apiVersion: a.example/v1, kind: Pool}}
+- apiVersion: apiextensions.k8s.io/v1
+  kind: CustomResourceDefinition
+  metadata: {{name: pools.a.example, managedFields: [{{fieldsV1: {{'f:spec': {{'f:conversion': {{'f:webhook': {{}}}}}}}}}}]}}
+  spec: {{conversion: {{webhook: {{clientConfig: *config}}}}}}"
     ))
 }
 

@@ -13,8 +13,10 @@
 - {kind: Event, type: Warning, reason: Odd, involvedObject: {uid: deleted-uid}, lastTimestamp: '@5'}
 - {kind: Event, type: Warning, reason: Rebooted, involvedObject: {kind: Node, name: n1, uid: n1}, lastTimestamp: '@150'}
 
-# A ConfigMap and a manifest that have been corrected.
-- {kind: ConfigMap, metadata: {name: dns, resourceVersion: '8', managedFields: [{time: '@10'}]}}
+# Objects and a manifest that have been corrected.
+- {apiVersion: a.example/v1, kind: Pool, metadata: {name: edited, managedFields: [{time: '@10'}]}}
+- {kind: Event, type: Warning, reason: Odd, involvedObject: {uid: edited-uid}, lastTimestamp: '@20'}
+- {kind: ConfigMap, metadata: {name: dns, resourceVersion: '8'}}
 - {kind: Event, type: Warning, reason: InvalidDNSConfig, involvedObject: {uid: dns-uid, resourceVersion: '7'}, lastTimestamp: '@20'}
 - {kind: Event, type: Warning, reason: ApplyFailed, involvedObject: {kind: ConfigMap, name: m, namespace: shop}, lastTimestamp: '@20'}
 - {kind: Event, type: Normal, reason: AppliedManifest, involvedObject: {kind: ConfigMap, name: m, namespace: shop}, lastTimestamp: '@20'}

@@ -54,7 +54,7 @@ pub fn look_up(name: &str) -> BoxFuture<'_, Result<Offer>> {
         };
 
         // Some registries respond with 404 for a private repository.
-        let Some(login) = logins::find(&image.registry).await.map_err(Error::Configuration)? else {
+        let Some(login) = logins::find(&image).await.map_err(Error::Configuration)? else {
             return Err(refusal);
         };
         Ok(Offer { is_public: false, platforms: find_platforms(&image, Some(&login)).await? })

@@ -31,6 +31,7 @@ rules:
       - apiextensions.k8s.io
       - apiregistration.k8s.io
       - apps
+      - argoproj.io
       - autoscaling
       - batch
       - certificates.k8s.io
@@ -38,6 +39,8 @@ rules:
       - discovery.k8s.io
       - flowcontrol.apiserver.k8s.io
       - gateway.networking.k8s.io
+      - helm.toolkit.fluxcd.io
+      - kustomize.toolkit.fluxcd.io
       - metrics.k8s.io
       - networking.k8s.io
       - node.k8s.io

@@ -20,7 +20,7 @@ pub enum Change {
         surge: usize,
     },
     /// Installs or upgrades a Helm release.
-    Release(Release),
+    Release(Box<Release>),
     /// Rolls a commit out, as Argo CD or Flux does.
     Sync(Sync),
     /// Powers the nodes off at once, for good.

@@ -17,12 +17,15 @@ use crate::finding::Subject;
 use crate::pods::condition;
 use crate::precedents::Precedents;
 use crate::prepare::PreparedCluster;
+use crate::release::SecretLabels;
 
 const MAX_PODS: usize = 200;
 const CONCURRENT_REQUESTS: usize = 4;
 /// For each kind of request. Kubelets and the metrics server may be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MANAGED_BY_HELM: &str = "app.kubernetes.io/managed-by=Helm";
+const UNFINISHED_REVISIONS: &str =
+    "owner=helm,status in (pending-install,pending-upgrade,pending-rollback,uninstalling)";
 
 /// Looks only into the namespaces that the change names.
 pub async fn inspect(client: &Client, cluster: &mut PreparedCluster) {
@@ -30,12 +33,26 @@ pub async fn inspect(client: &Client, cluster: &mut PreparedCluster) {
     let precedents = Arc::make_mut(&mut cluster.precedents);
     read_sockets(client, namespaces, precedents).await;
     read_metrics(client, namespaces, precedents).await;
+    read_secret_labels(client, namespaces, &mut cluster.secret_labels).await;
+}
 
+async fn read_secret_labels(client: &Client, namespaces: &[String], labels: &mut SecretLabels) {
     let deadline = Instant::now() + TIMEOUT;
     for namespace in namespaces {
-        let names = import::copy::read_secret_names(client, namespace, MANAGED_BY_HELM);
-        for name in read_or_skip(deadline, names).await.unwrap_or_default() {
-            cluster.helm_secrets.push(Subject::new("Secret", namespace, &name));
+        let mut is_complete = true;
+        for (selector, secrets) in
+            [(MANAGED_BY_HELM, &mut labels.of_helm), (UNFINISHED_REVISIONS, &mut labels.unfinished)]
+        {
+            match read_or_skip(deadline, import::copy::read_secret_names(client, namespace, selector)).await {
+                Some(names) => {
+                    secrets.extend(names.iter().map(|name| Subject::new("Secret", namespace, name)))
+                }
+                None => is_complete = false,
+            }
+        }
+
+        if is_complete {
+            labels.namespaces.push(namespace.clone());
         }
     }
 }

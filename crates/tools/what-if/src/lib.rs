@@ -13,6 +13,7 @@ mod actions;
 mod change;
 mod checks;
 pub mod command;
+mod deploy;
 mod effects;
 mod finding;
 mod forecast;

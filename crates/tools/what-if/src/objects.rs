@@ -20,6 +20,8 @@ static BUILT_IN: LazyLock<Catalog> = LazyLock::new(Catalog::built_in);
 pub struct Location {
     /// As kubectl names it: `deployments.apps`.
     pub resource: String,
+    /// Empty for a cluster-scoped object.
+    pub namespace: String,
     pub key: String,
 }
 
@@ -42,7 +44,8 @@ pub fn locate(objects: &Objects, object: &Value, default_namespace: &str) -> Opt
         "" => default_namespace,
         own => own,
     };
-    Some(Location { key: resource_key(&resource, namespace, meta::name(object)), resource })
+    let key = resource_key(&resource, namespace, meta::name(object));
+    Some(Location { resource, namespace: namespace.to_owned(), key })
 }
 
 /// The stored version of a manifest's object.
@@ -58,7 +61,7 @@ pub fn has_any(objects: &Objects, resource: &str) -> bool {
     objects.entries(resource).next().is_some()
 }
 
-fn defines(crd: &Value, object: &Value) -> bool {
+pub fn defines(crd: &Value, object: &Value) -> bool {
     crd["spec"]["group"] == group_of(object) && crd["spec"]["names"]["kind"] == object["kind"]
 }
 
@@ -69,6 +72,12 @@ pub fn group_of(object: &Value) -> &str {
 /// Whether an object or an owner reference is of a kind that Kubernetes does not have itself.
 pub fn is_custom_resource(object: &Value) -> bool {
     BUILT_IN.group(group_of(object)).is_none()
+}
+
+/// Whether it is one of the Prometheus operator's resources that only observe. Most charts have some.
+pub fn is_monitor(resource: &str) -> bool {
+    let plural = resource.strip_suffix(".monitoring.coreos.com");
+    matches!(plural, Some("podmonitors" | "prometheusrules" | "servicemonitors"))
 }
 
 /// Whether stored JSON has this text anywhere, which is much quicker than decoding it.

@@ -4,15 +4,20 @@
 
 use anyhow::Result;
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 use small_code::StableSort;
 use why::{Text, text};
 
+use super::log::refusal;
 use super::steps::Steps;
 use crate::change::abbreviate;
+use crate::deploy::annotations::has_entry;
+use crate::deploy::health::assess_completion;
+use crate::deploy::method::WriteMethod;
 use crate::finding::{Category, Finding, Subject};
 use crate::objects::{is_custom_resource, template_of};
-use crate::release::{self, Release, has_entry};
+use crate::release::{self, Release};
 
 pub struct Helm<'a> {
     pub steps: Steps<'a>,
@@ -23,9 +28,22 @@ impl Helm<'_> {
     /// Never returns if a hook does not finish.
     pub async fn run(&mut self) -> Result<()> {
         let release = self.release;
+        self.steps.log.assumptions.extend_from_slice(&release.assumptions);
+        self.steps.log.unknowns.extend_from_slice(&release.unknowns);
+        if let Some(record) = &release.unfinished {
+            let finding = Finding::harm(Category::Blocked, record.clone(), "block the release");
+            let reason = "Helm has not finished this revision; wait for it, or end it with `helm rollback`";
+            self.steps.log.blockers.push(finding.because(reason));
+            return Ok(());
+        }
+
         self.prepare().await?;
         for object in &release.objects {
             self.check(object).await?;
+        }
+        self.check_names();
+        for object in &release.dropped {
+            self.check_previous_version(object);
         }
 
         let [before, after] = if release.is_upgrade {
@@ -38,13 +56,16 @@ impl Helm<'_> {
             return Ok(());
         }
 
-        for mut object in release.objects.iter().cloned() {
+        for manifest in &release.objects {
+            let mut object = manifest.clone();
             if !release.name.is_empty() {
                 meta::set_label(&mut object, release::MANAGED_BY, "Helm");
                 meta::set_annotation(&mut object, release::NAME, &release.name);
                 meta::set_annotation(&mut object, release::NAMESPACE, &release.namespace);
             }
-            self.steps.apply(object).await?;
+            self.steps
+                .start(&object, &release.method, release.health_checks.awaits_completion(manifest))
+                .await?;
         }
         if self.steps.has_failed() {
             return Ok(());
@@ -53,6 +74,7 @@ impl Helm<'_> {
         for object in &release.dropped {
             self.steps.delete(object).await?;
         }
+        self.steps.run_health_checks(&release.health_checks).await?;
         self.run_hooks(after).await
     }
 
@@ -89,7 +111,7 @@ impl Helm<'_> {
 
     async fn create_if_missing(&mut self, object: &Value) -> Result<()> {
         if self.steps.read(object).await?.is_none() {
-            self.steps.apply(object.clone()).await?;
+            self.steps.apply(object, &WriteMethod::Forced).await?;
         }
         Ok(())
     }
@@ -99,8 +121,7 @@ impl Helm<'_> {
         let release = self.release;
         if self.steps.server.catalog().of_kind(meta::api_version(object), meta::kind(object)).is_none() {
             if is_custom_resource(object) && !release.is_upgrade && release.crds.is_empty() {
-                let finding = Finding::harm(Category::Blocked, Subject::of(object), "be refused")
-                    .because("its CRD is not installed");
+                let finding = refusal(object).because("its CRD is not installed");
                 self.steps.log.blockers.push(Finding { is_certain: false, ..finding });
                 self.steps
                     .log
@@ -112,22 +133,83 @@ impl Helm<'_> {
             return Ok(());
         }
 
-        // The copy has no annotations of Secrets, so their release is unknown.
-        let Some(live) = self.steps.read(object).await?.filter(|live| meta::kind(live) != "Secret") else {
-            return Ok(());
-        };
-        let reason: Text = match release::release_of(&live) {
-            Some(_) if release.owns(&live) => return Ok(()),
+        if let Some(live) = self.steps.read(object).await? {
+            self.check_previous_version(&live);
+            if !release.takes_ownership {
+                self.check_ownership(&live);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_ownership(&mut self, live: &Value) {
+        let release = self.release;
+        let subject = Subject::of(live);
+        let log = &mut *self.steps.log;
+
+        // The copy has no annotations of Secrets, so at most their label is known.
+        let labels = &release.secret_labels;
+        if subject.kind == "Secret"
+            && (!labels.namespaces.contains(&subject.namespace) || labels.of_helm.contains(&subject))
+        {
+            log.assumptions
+                .push("The chart's Secrets belong to the release, and no other program edits them.".into());
+            return;
+        }
+
+        let reason: Text = match release::release_of(live) {
+            // Helm checks the label only if the object is new to the release.
+            Some(_) if release.owns(live) => {
+                if meta::label(live, release::MANAGED_BY) != Some("Helm") {
+                    log.unknowns.push(text!(
+                        "Helm may refuse {}, which lacks its label {}.",
+                        subject,
+                        release::MANAGED_BY
+                    ));
+                }
+                return;
+            }
             Some((namespace, name)) => text!("it belongs to the release {}/{}", namespace, name),
-            // Argo CD and others apply a rendered chart without a release.
-            None if release.name.is_empty() => return Ok(()),
+            // Others apply a rendered chart without a release.
+            None if release.name.is_empty() => {
+                if release.is_from_helm {
+                    log.unknowns.push(text!(
+                        "{} exists outside a release, so Helm refuses it; pass --plain if kubectl applies the chart.",
+                        subject
+                    ));
+                }
+                return;
+            }
             None => "it exists outside the release, and Helm takes it only with --take-ownership".into(),
         };
-        self.steps
-            .log
-            .blockers
-            .push(Finding::harm(Category::Blocked, Subject::of(&live), "be refused").because(reason));
-        Ok(())
+        log.blockers.push(refusal(live).because(reason));
+    }
+
+    /// Helm also decodes the previous manifests, and fails if one has a version that is no longer served.
+    fn check_previous_version(&mut self, live: &Value) {
+        let Some(entry) = release::last_write_of_helm(live) else { return };
+        let version = entry.str_field("apiVersion");
+        if self.steps.server.catalog().of_kind(version, meta::kind(live)).is_none() {
+            self.steps.log.unknowns.push(text!(
+                "Helm fails if the release still has {} as {}, which is no longer served.",
+                Subject::of(live),
+                version
+            ));
+        }
+    }
+
+    /// Whether Helm can create and delete an object with `generateName` depends on its version.
+    fn check_names(&mut self) {
+        let mut objects = self.release.objects.iter().chain(&self.release.hooks);
+        let generated = objects.find(|object| !object.str_at("/metadata/generateName").is_empty());
+        if let Some(object) = generated
+            && self.release.is_from_helm
+        {
+            self.steps
+                .log
+                .unknowns
+                .push(text!("Helm may refuse {}, which has a generateName.", Subject::of(object)));
+        }
     }
 
     async fn run_hooks(&mut self, event: &str) -> Result<()> {
@@ -143,14 +225,37 @@ impl Helm<'_> {
                 return Ok(());
             }
             self.delete_hook(hook, "before-hook-creation").await?;
-            self.steps.start_hook(hook).await?;
-            self.steps.finish_hook(hook, &objects, &all_hooks).await?;
+            self.start_hook(hook).await?;
+            if !self.steps.has_failed() && matches!(meta::kind(hook), "Job" | "Pod") {
+                self.steps.wait_for(hook, "this hook", &assess_completion).await?;
+            }
+            self.steps.assume_hook_succeeds(hook, &objects, &all_hooks).await?;
         }
 
+        if self.steps.has_failed() {
+            return Ok(());
+        }
         for hook in hooks.iter().rev() {
             self.delete_hook(hook, "hook-succeeded").await?;
         }
         Ok(())
+    }
+
+    /// Helm 3 can only create a hook, while Helm 4 applies it, and never with force.
+    async fn start_hook(&mut self, hook: &Value) -> Result<()> {
+        let mut method = self.release.method.clone();
+        if let WriteMethod::AsManager { is_forced, .. } = &mut method {
+            *is_forced = false;
+        } else if let Some(live) = self.steps.read(hook).await?
+            && self.release.is_from_helm
+        {
+            let finding = refusal(&live)
+                .because("the hook exists, and Helm 3 deletes it only with the policy before-hook-creation");
+            // Nothing shows which Helm will install a new release.
+            self.steps.log.blockers.push(Finding { is_certain: method == WriteMethod::Merge, ..finding });
+            return Ok(());
+        }
+        self.steps.start(hook, &method, true).await.map(drop)
     }
 
     async fn delete_hook(&mut self, hook: &Value, occasion: &str) -> Result<()> {

@@ -36,8 +36,10 @@ impl ActionLog {
     }
 
     pub fn refuse(&mut self, object: &Value, reason: &str) {
-        self.blockers.push(
-            Finding::harm(Category::Blocked, Subject::of(object), "be refused").because(Quoted::new(reason)),
-        );
+        self.blockers.push(refusal(object).because(Quoted::new(reason)));
     }
+}
+
+pub fn refusal(object: &Value) -> Finding {
+    Finding::harm(Category::Blocked, Subject::of(object), "be refused")
 }

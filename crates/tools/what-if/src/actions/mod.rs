@@ -14,8 +14,13 @@ use http::Method;
 use import::copy::{Objects, describe};
 use kube::Client;
 use serde_json::{Value, json};
+use why::{Text, text};
 
 use crate::change::{Change, Target};
+use crate::deploy::method::{LAST_APPLIED, WriteMethod, is_too_large_for_client_side};
+use crate::finding::Subject;
+use crate::gitops::Sync;
+use crate::objects::find;
 use crate::requests::{MERGE_PATCH, get, send};
 use crate::sandbox::{ControlPlane, USER};
 pub use log::ActionLog;
@@ -38,22 +43,32 @@ pub async fn perform(
             node_pool::upgrade(client, today, nodes, *surge, log).await?
         }
         Change::Release(release) => {
-            let steps = Steps { client, server, namespace: &release.namespace, deployer: "Helm", log };
+            let steps = Steps {
+                client,
+                server,
+                namespace: &release.namespace,
+                deployer: "Helm",
+                propagation: "Background",
+                log,
+            };
             helm::Helm { steps, release }.run().await?
         }
         Change::Sync(commit) => {
-            let deployer = commit.deployer.name();
-            sync::run(commit, Steps { client, server, namespace: &commit.namespace, deployer, log }).await?
+            let Sync { namespace, propagation, .. } = commit;
+            let steps =
+                Steps { client, server, namespace, deployer: commit.deployer.name(), propagation, log };
+            sync::run(commit, steps).await?
         }
         Change::Apply { objects, namespace } => {
             for object in objects {
-                apply::apply(client, server, object.clone(), namespace, log).await?;
+                log.unknowns.extend(client_side_doubt(object, namespace, today));
+                apply::apply(client, server, object, namespace, &WriteMethod::Forced, log).await?;
             }
         }
-        Change::Replace(object) => apply::replace(client, server, object.clone(), log).await?,
+        Change::Replace(object) => apply::replace(client, server, object, log).await?,
         Change::Delete(targets) => {
             for (path, _) in find_all(client, targets).await? {
-                apply::delete(client, &path, log).await?;
+                apply::delete(client, &path, "Background", log).await?;
             }
         }
         Change::Scale(targets, replicas) => {
@@ -74,6 +89,16 @@ pub async fn perform(
 
     log.is_complete = true;
     Ok(())
+}
+
+/// An object that is applied on the client's side today will probably be so again.
+fn client_side_doubt(object: &Value, namespace: &str, today: &Objects) -> Option<Text> {
+    if !is_too_large_for_client_side(object) {
+        return None;
+    }
+    let existing =
+        find(today, object, namespace).filter(|live| meta::annotation(live, LAST_APPLIED).is_some())?;
+    Some(text!("{} grows too large for `kubectl apply` without --server-side.", Subject::of(&existing)))
 }
 
 /// The path and the current contents of each object.

@@ -7,13 +7,15 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use kube::Client;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use why::{Text, text};
 
-use super::apply::{Applied, apply, delete, path_of};
+use super::apply::{Applied, Preview, apply, delete, path_of, preview};
 use super::log::ActionLog;
+use crate::deploy::health::{Health, HealthChecks, Rules, assess_completion, runs_to_completion};
+use crate::deploy::method::WriteMethod;
 use crate::finding::{Category, Finding, Subject};
 use crate::objects::template_of;
-use crate::pods::condition;
 use crate::requests::get;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,6 +29,8 @@ pub struct Steps<'a> {
     pub namespace: &'a str,
     /// The name of the program.
     pub deployer: &'static str,
+    /// The `propagationPolicy` of its deletions.
+    pub propagation: &'static str,
     pub log: &'a mut ActionLog,
 }
 
@@ -35,33 +39,73 @@ impl Steps<'_> {
         !self.log.blockers.is_empty()
     }
 
-    pub async fn start_hook(&mut self, hook: &Value) -> Result<()> {
-        let mut object = hook.clone();
-        let template = match meta::kind(hook) {
-            "Job" => object.pointer_mut("/spec/template").filter(|template| template.is_object()),
-            "Pod" => Some(&mut object),
-            _ => None,
-        };
-        if let Some(template) = template
-            && self.read(hook).await?.is_none()
-        {
+    /// Writes an object. No Job or pod ends in the copy, unless it is new and `must_finish`.
+    pub async fn start(
+        &mut self,
+        manifest: &Value,
+        method: &WriteMethod,
+        must_finish: bool,
+    ) -> Result<Applied> {
+        if !must_finish || !runs_to_completion(manifest) || self.read(manifest).await?.is_some() {
+            return self.apply(manifest, method).await;
+        }
+
+        let mut object = manifest.clone();
+        let pointer = if meta::kind(manifest) == "Job" { "/spec/template" } else { "" };
+        if let Some(template) = object.pointer_mut(pointer).filter(|template| template.is_object()) {
             meta::set_annotation(template, ENDS_AFTER, "1s");
         }
-        self.apply(object).await.map(drop)
+        self.apply(&object, method).await
     }
 
-    /// `objects` and `hooks` are all that are deployed with it.
-    pub async fn finish_hook(&mut self, hook: &Value, objects: &[&Value], hooks: &[&Value]) -> Result<()> {
-        if self.has_failed() || !matches!(meta::kind(hook), "Job" | "Pod") {
+    /// Follows the wait for a hook. `objects` and `hooks` are all that are deployed with it.
+    pub async fn assume_hook_succeeds(
+        &mut self,
+        hook: &Value,
+        objects: &[&Value],
+        hooks: &[&Value],
+    ) -> Result<()> {
+        if self.has_failed() || !runs_to_completion(hook) {
             return Ok(());
         }
-
-        let is_done = |live: &Value| {
-            live["status"]["phase"] == "Succeeded" || condition(live, "Complete")["status"] == "True"
-        };
-        self.wait_for(hook, "this hook", is_done).await?;
         self.log.assumptions.push(text!("The program of the hook {} succeeds.", meta::name(hook)));
         self.create_secrets_of(hook, objects, hooks).await
+    }
+
+    pub async fn wait_until_healthy(&mut self, object: &Value, rules: Rules) -> Result<()> {
+        let live = self.read(object).await?.unwrap_or_default();
+        if runs_to_completion(&live) && assess_completion(&live) == Health::Progressing {
+            let subject = Subject::of(&live);
+            let is_new = template_of(&live).is_some_and(|pod| meta::annotation(pod, ENDS_AFTER).is_some());
+            if is_new {
+                self.log.assumptions.push(text!("The program of {} succeeds.", subject));
+            } else if live["spec"]["suspend"] != true {
+                let deployer = Text::from(self.deployer);
+                self.log.unknowns.push(text!("{} waits for {}, which is running today.", deployer, subject));
+                return Ok(());
+            }
+        }
+        self.wait_for(object, "it to be healthy", &|live| rules.assess(live)).await
+    }
+
+    pub async fn run_health_checks(&mut self, checks: &HealthChecks) -> Result<()> {
+        let began = Instant::now();
+        for object in &checks.objects {
+            if self.has_failed() {
+                return Ok(());
+            }
+            if self.read(object).await?.is_none() {
+                let finding = Finding::harm(Category::Blocked, Subject::of(object), "block the release");
+                self.log.blockers.push(finding.because("Flux checks its health, but it is gone"));
+            }
+            self.wait_until_healthy(object, Rules::Flux).await?;
+        }
+
+        if began.elapsed() > checks.timeout {
+            let seconds = checks.timeout.as_secs();
+            self.log.unknowns.push(text!("The rollout may take longer than Flux's timeout of {}s.", seconds));
+        }
+        Ok(())
     }
 
     pub async fn delete_and_wait(&mut self, object: &Value) -> Result<()> {
@@ -69,26 +113,40 @@ impl Steps<'_> {
         if self.has_failed() {
             return Ok(());
         }
-        self.wait_for(object, "its deletion", |_| false).await
+        self.wait_for_deletion(object).await
     }
 
-    /// Returns once the object is done or gone. Until then, the log says that it blocks the release.
+    pub async fn wait_for_deletion(&mut self, object: &Value) -> Result<()> {
+        self.wait_for(object, "its deletion", &|_| Health::Progressing).await
+    }
+
+    /// Returns once the object is healthy, has failed or is gone. Until then, the log says that it blocks the release.
     pub async fn wait_for(
         &mut self,
         object: &Value,
         what: &'static str,
-        is_done: fn(&Value) -> bool,
+        assess: &dyn Fn(&Value) -> Health,
     ) -> Result<()> {
         let Some(live) = self.read(object).await? else { return Ok(()) };
         let finding = Finding::harm(Category::Blocked, Subject::of(&live), "block the release");
-        self.log.blockers.push(finding.because(text!(
-            "{} waits for {}",
-            Text::from(self.deployer),
-            Text::from(what)
-        )));
+        let mut finding =
+            finding.because(text!("{} waits for {}", Text::from(self.deployer), Text::from(what)));
+        if live["spec"]["paused"] == true || live["spec"]["suspend"] == true {
+            finding = finding.because("it is paused or suspended");
+        }
+        self.log.blockers.push(finding);
 
-        while self.read(object).await?.is_some_and(|live| !is_done(&live)) {
-            tokio::time::sleep(POLL_INTERVAL).await;
+        while let Some(live) = self.read(object).await? {
+            match assess(&live) {
+                Health::Healthy => break,
+                Health::Progressing => tokio::time::sleep(POLL_INTERVAL).await,
+                Health::Failed => {
+                    if let Some(finding) = self.log.blockers.last_mut() {
+                        finding.reasons.push("its status reports a failure".into());
+                    }
+                    return Ok(());
+                }
+            }
         }
         self.log.blockers.pop();
         Ok(())
@@ -119,7 +177,7 @@ impl Steps<'_> {
                     continue;
                 }
 
-                self.apply(secret).await?;
+                self.apply(&secret, &WriteMethod::Forced).await?;
                 if has_argument(pod, &source.name) {
                     self.log.assumptions.push(text!(
                         "The hook {} creates the Secret {}, which it names.",
@@ -138,13 +196,17 @@ impl Steps<'_> {
         Ok(())
     }
 
-    pub async fn apply(&mut self, object: Value) -> Result<Applied> {
-        Box::pin(apply(self.client, self.server, object, self.namespace, self.log)).await
+    pub async fn apply(&mut self, object: &Value, method: &WriteMethod) -> Result<Applied> {
+        Box::pin(apply(self.client, self.server, object, self.namespace, method, self.log)).await
+    }
+
+    pub async fn preview(&self, object: &Value) -> Result<Preview> {
+        Box::pin(preview(self.client, self.server, object, self.namespace)).await
     }
 
     pub async fn delete(&mut self, object: &Value) -> Result<()> {
         let Some(path) = path_of(self.server, object, self.namespace)? else { return Ok(()) };
-        delete(self.client, &path, self.log).await
+        delete(self.client, &path, self.propagation, self.log).await
     }
 
     pub async fn read(&self, object: &Value) -> Result<Option<Value>> {

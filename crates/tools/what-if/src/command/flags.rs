@@ -88,6 +88,9 @@ pub(super) enum ChangeFlags {
         /// Apply the manifests as this program does; by default the one whose annotations they have
         #[arg(long, value_enum, conflicts_with_all = ["release", "plain"])]
         deployer: Option<Deployer>,
+        /// Overwrite the fields of other managers in a Helm release, as Helm 4 does with this flag
+        #[arg(long, conflicts_with_all = ["plain", "from", "deployer"])]
+        force_conflicts: bool,
         /// Ask the registries, with your own credentials, whether they have the new images for the nodes' platforms
         #[arg(long)]
         check_images: bool,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::{meta, terminal};
+use import::copy::Objects;
 use serde_json::Value;
 use tokio::time::timeout;
 
@@ -91,27 +92,25 @@ async fn build_report(
         _ => None,
     };
     let change = match &flags.change {
-        ChangeFlags::Apply { files, release, plain, deployer, .. } => {
+        ChangeFlags::Apply { files, release, plain, deployer, force_conflicts, .. } => {
             // kustomize can render a chart, and is applied with kubectl all the same.
             let is_chart = !plain && files.kustomize.is_none() && manifests.are_rendered_by_helm();
             let live = &cluster.state.objects;
             let is_gitops = deployer.is_some()
                 || manifests.previous.is_some()
-                || (!plain
-                    && Deployer::named_by(&manifests.objects).is_some()
-                    && !manifests.are_installed_by_helm(&namespace, live));
+                || (!plain && has_gitops_marks(&manifests, is_chart, &namespace, live));
 
             if release.is_some() || (is_chart && !is_gitops) {
-                Change::Release(Release::plan(manifests, release.as_deref(), &namespace, live)?)
+                let mut release =
+                    Release::plan(manifests, release.as_deref(), &namespace, live, &cluster.secret_labels)?;
+                if *force_conflicts {
+                    release.force_conflicts();
+                }
+                Change::Release(Box::new(release))
             } else if is_gitops {
-                Change::Sync(Sync::plan(
-                    manifests.objects,
-                    manifests.previous,
-                    *deployer,
-                    &namespace,
-                    live,
-                    &|resource, namespace| cluster.has_read(resource, namespace),
-                ))
+                let has_read = |resource: &str, namespace: &str| cluster.has_read(resource, namespace);
+                let Manifests { objects, previous, .. } = manifests;
+                Change::Sync(Sync::plan(objects, previous, *deployer, &namespace, live, &has_read))
             } else {
                 Change::Apply { objects: manifests.objects, namespace }
             }
@@ -143,6 +142,13 @@ async fn build_report(
         ));
     }
     Ok(Report { verdict: forecast.verdict, outline: forecast.outline(), json: forecast.to_json() })
+}
+
+/// Argo CD renders a chart and applies the objects itself, which only the live ones may show.
+fn has_gitops_marks(manifests: &Manifests, is_chart: bool, namespace: &str, live: &Objects) -> bool {
+    let is_marked = Deployer::named_by(&manifests.objects).is_some()
+        || (is_chart && Deployer::of_live(&manifests.objects, namespace, live).is_some());
+    is_marked && !manifests.are_installed_by_helm(namespace, live)
 }
 
 /// Forecasts the loss of each node or zone by itself.

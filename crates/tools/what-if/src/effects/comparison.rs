@@ -134,7 +134,7 @@ impl Edit {
         let mut keys = BTreeSet::new();
         for object in &log.written {
             let location = locate(&after.objects, object, "").or_else(|| locate(&before.objects, object, ""));
-            let Some(Location { resource, key }) = location else { continue };
+            let Some(Location { resource, key, .. }) = location else { continue };
 
             let old = before.objects.at(&key).unwrap_or_default();
             let new = after.objects.at(&key).unwrap_or_default();

@@ -10,7 +10,9 @@ use why::{Text, text};
 use super::comparison::{Comparison, Edit};
 use crate::change::{Change, count};
 use crate::finding::{Category, Finding, Outcome, Subject};
-use crate::objects::{custom_resources_with, fields, group_of, has_any, is_custom_resource, resource_name};
+use crate::objects::{
+    custom_resources_with, fields, group_of, has_any, is_custom_resource, is_monitor, resource_name,
+};
 use crate::prepare::isolation::BACKEND;
 
 /// The kinds whose whole effect the copy's components or the other checks show.
@@ -65,8 +67,6 @@ const HARMLESS_WHEN_NEW: [&str; 19] = [
     "ValidatingAdmissionPolicy",
     "VolumeAttributesClass",
 ];
-/// The Prometheus operator's kinds that only observe. Most charts have some.
-const MONITORS: [&str; 3] = ["podmonitors", "prometheusrules", "servicemonitors"];
 
 pub fn describe(comparison: &Comparison<'_>, outcome: &mut Outcome) {
     for edit in &comparison.edits {
@@ -97,7 +97,7 @@ fn other_writer(edit: &Edit) -> Option<Text> {
 }
 
 fn custom_resource_doubt(comparison: &Comparison<'_>, edit: &Edit, outcome: &mut Outcome) -> Option<Text> {
-    if edit.resource.strip_suffix(".monitoring.coreos.com").is_some_and(|plural| MONITORS.contains(&plural)) {
+    if is_monitor(&edit.resource) {
         outcome
             .assumptions
             .push("Prometheus's monitors and rules only observe; their queries are not checked.".into());
@@ -334,7 +334,7 @@ fn secrets_that_helm_may_delete(comparison: &Comparison<'_>) -> BTreeSet<Text> {
                 rendered.any(|object| meta::kind(object) == source.kind && meta::name(object) == source.name);
             // Without the list of Secrets, only its name tells that a chart has created it.
             let may_be_of_helm = if comparison.cluster.has_read("secrets", &secret.namespace) {
-                comparison.cluster.helm_secrets.contains(&secret)
+                comparison.cluster.secret_labels.of_helm.contains(&secret)
             } else {
                 source.kind == "Secret" && source.name.contains(&release.name)
             };

@@ -16,10 +16,11 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use why::{Text, text};
 
-use crate::finding::{Choice, Finding, Subject};
+use crate::finding::{Choice, Finding};
 use crate::images::Lookups;
 use crate::objects::{MUTATING_WEBHOOKS, VALIDATING_WEBHOOKS};
 use crate::precedents::Precedents;
+use crate::release::SecretLabels;
 use crate::start_times::StartTimes;
 use crate::state::State;
 pub use nodes::AddedNodes;
@@ -60,8 +61,7 @@ pub struct PreparedCluster {
     pub(crate) state: State,
     pub(crate) start_times: Arc<StartTimes>,
     pub(crate) precedents: Arc<Precedents>,
-    /// The Secrets with Helm's label. Their annotations, which name the release, are not read.
-    pub(crate) helm_secrets: Vec<Subject>,
+    pub(crate) secret_labels: SecretLabels,
     /// What the registries have said about the change's images, if they were asked.
     pub(crate) images: Lookups,
     pub(crate) time: Timestamp,
@@ -105,7 +105,7 @@ impl PreparedCluster {
         let start_times = Arc::new(StartTimes::learn(&state));
         Ok(PreparedCluster {
             precedents: Arc::new(Precedents::learn(&state)),
-            helm_secrets: Vec::new(),
+            secret_labels: SecretLabels::default(),
             images: Lookups::new(),
             read_in_own_namespaces: copy.read_in_own_namespaces,
             state,

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::meta;
 use import::copy::ClusterCopy;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
@@ -208,4 +209,40 @@ pub fn disk(name: &str) -> [Value; 2] {
     let spec = json!({"storageClassName": "disks", "accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let pod = json!({"volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}]});
     [object("v1", "PersistentVolumeClaim", name, json!({"spec": spec})), pod]
+}
+
+pub fn annotated(mut object: Value, key: &str, value: &str) -> Value {
+    meta::set_annotation(&mut object, key, value);
+    object
+}
+
+/// Makes another field manager share these fields of a stored object.
+pub fn add_manager(object: &mut Value, manager: &str, fields: Value) {
+    let entry = json!({
+        "manager": manager, "operation": "Update", "apiVersion": object["apiVersion"],
+        "fieldsType": "FieldsV1", "fieldsV1": fields,
+    });
+    if let Some(entries) = object["metadata"]["managedFields"].as_array_mut() {
+        entries.push(entry);
+    }
+}
+
+/// Stores an object in the namespace `default`, with a CRD that allows any contents.
+pub fn add_custom_resource(copy: &mut ClusterCopy, group: &str, kind: &str, name: &str, spec: Value) {
+    let resource = format!("{}s.{group}", kind.to_lowercase());
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    let mut definition = with(crd(kind), "spec.versions.0.schema.openAPIV3Schema", schema);
+    definition["spec"]["group"] = group.into();
+    definition["metadata"] = json!({"name": resource, "uid": resource});
+    copy.objects.insert(crate::objects::CRDS, &definition).expect("stored");
+
+    let rest = json!({"metadata": {"namespace": "default", "uid": kind}, "spec": spec});
+    copy.objects.insert(&resource, &object(&format!("{group}/v1"), kind, name, rest)).expect("stored");
+}
+
+/// As the controller of this group labels the objects of `default/shop`.
+pub fn labelled_by_flux(mut object: Value, group: &str) -> Value {
+    meta::set_label(&mut object, &format!("{group}/name"), "shop");
+    meta::set_label(&mut object, &format!("{group}/namespace"), "default");
+    object
 }

@@ -9,4 +9,5 @@ mod pull_requests;
 mod rehearsal;
 mod releases;
 mod routes;
+mod syncs;
 mod unknowns;

@@ -15,11 +15,6 @@ use crate::gitops::{ARGO_HOOK, Deployer, Sync};
 use crate::images::Lookup;
 use crate::{Change, Choice, Options, PreparedCluster, report};
 
-fn annotated(mut object: Value, key: &str, value: &str) -> Value {
-    meta::set_annotation(&mut object, key, value);
-    object
-}
-
 fn secret(name: &str) -> Value {
     object("v1", "Secret", name, json!({}))
 }
@@ -32,7 +27,7 @@ fn without_secrets(mut copy: ClusterCopy) -> ClusterCopy {
     copy
 }
 
-fn commit(copy: &ClusterCopy, deployer: Deployer, previous: &[Value], objects: &[Value]) -> Change {
+pub fn commit(copy: &ClusterCopy, deployer: Deployer, previous: &[Value], objects: &[Value]) -> Change {
     let cluster = PreparedCluster::new(copy.clone(), Options::default()).expect("prepared");
     let has_read = |resource: &str, namespace: &str| cluster.has_read(resource, namespace);
     Change::Sync(Sync::plan(

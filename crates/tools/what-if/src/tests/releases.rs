@@ -7,14 +7,10 @@ use serde_json::{Value, json};
 
 use super::fixture::*;
 use crate::Change;
-use crate::release::{self, Manifests, Release};
+use crate::release::{self, Manifests, Release, SecretLabels};
 
-fn annotated(mut object: Value, key: &str, value: &str) -> Value {
-    meta::set_annotation(&mut object, key, value);
-    object
-}
-
-fn installed(object: Value) -> Value {
+fn installed(mut object: Value) -> Value {
+    meta::set_label(&mut object, release::MANAGED_BY, "Helm");
     annotated(annotated(object, release::NAME, "shop"), release::NAMESPACE, "default")
 }
 
@@ -27,8 +23,9 @@ fn expect_release(copy: &ClusterCopy, objects: &[Value], texts: &[&str]) {
         chart_crds: vec!["widgets.example.com".to_owned()],
         previous: None,
     };
-    let release = Release::plan(manifests, None, "default", &copy.objects).expect("one release");
-    expect(copy, Change::Release(release), texts);
+    let release = Release::plan(manifests, None, "default", &copy.objects, &SecretLabels::default())
+        .expect("one release");
+    expect(copy, Change::Release(Box::new(release)), texts);
 }
 
 #[test]
@@ -107,4 +104,74 @@ fn an_upgrade_that_does_not_say_so_is_suspected() {
     assert_eq!(suspect(vec![new.clone()], Some("shop")).as_deref(), Some("shop"));
     assert_eq!(suspect(vec![a], None), None);
     assert_eq!(suspect(vec![new], Some("other")), None);
+}
+
+/// Renames the manager that has installed the Deployments.
+fn write_as(copy: &mut ClusterCopy, manager: &str, operation: &str, version: &str) {
+    edit(copy, "deployments.apps", |deployment| {
+        let entries = deployment["metadata"]["managedFields"].as_array_mut().into_iter().flatten();
+        for entry in entries.filter(|entry| release::owns_name(entry) && entry["subresource"].is_null()) {
+            entry["manager"] = manager.into();
+            entry["operation"] = operation.into();
+            entry["apiVersion"] = version.into();
+        }
+    });
+}
+
+fn share_replicas(copy: &mut ClusterCopy) {
+    edit(copy, "deployments.apps", |deployment| {
+        add_manager(deployment, "kubectl", json!({"f:spec": {"f:replicas": {}}}));
+    });
+}
+
+#[test]
+fn the_managed_fields_show_how_helm_writes() {
+    let mut copy = cluster(&[installed(web(1))]);
+    share_replicas(&mut copy);
+
+    write_as(&mut copy, "helm", "Apply", "apps/v1");
+    expect_release(&copy, &[with_image(web(1), "app:2")], &["Safe"]);
+    expect_release(&copy, &[web(2)], &["Not safe", ".spec.replicas", "--force-conflicts"]);
+
+    write_as(&mut copy, "helm", "Update", "apps/v1");
+    expect_release(&copy, &[web(2)], &["Safe"]);
+    write_as(&mut copy, "helm", "Update", "extensions/v1beta1");
+    expect_release(&copy, &[web(2)], &["Cannot tell", "no longer served"]);
+    write_as(&mut copy, "kubectl-annotate", "Update", "apps/v1");
+    expect_release(&copy, &[web(2)], &["Cannot tell", "Helm adopts the objects"]);
+}
+
+#[test]
+fn what_helm_may_refuse_is_not_safe() {
+    let settings = object("v1", "ConfigMap", "settings", json!({}));
+    let copy = cluster(std::slice::from_ref(&settings));
+    expect_release(&copy, &[settings], &["Cannot tell", "exists outside a release"]);
+    expect_release(&copy, &[annotated(web(1), "helm.sh/novel", "true")], &["Cannot tell", "helm.sh/novel"]);
+
+    let noise = (0..90_000_u64)
+        .map(|n| format!("{:08x}", n.wrapping_pow(3).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32));
+    let large = object("v1", "ConfigMap", "large", json!({"data": {"text": String::from_iter(noise)}}));
+    expect_release(&copy, &[large], &["Cannot tell", "too large for the Secret"]);
+}
+
+#[test]
+fn flux_forces_takes_ownership_and_waits() {
+    const GROUP: &str = "helm.toolkit.fluxcd.io";
+
+    let [class, _] = database(PROVISIONER);
+    let foreign = object("v1", "ConfigMap", "foreign", json!({}));
+    let mut base = cluster(&[class, labelled_by_flux(installed(web(1)), GROUP), foreign.clone()]);
+    share_replicas(&mut base);
+    write_as(&mut base, "helm-controller", "Apply", "apps/v1");
+    let having = |upgrade: Value| {
+        let mut copy = base.clone();
+        add_custom_resource(&mut copy, GROUP, "HelmRelease", "shop", json!({"upgrade": upgrade}));
+        copy
+    };
+    let [unused, _] = disk("uploads");
+
+    expect_release(&base, &[web(2), foreign], &["Safe", "Flux upgrades the release"]);
+    expect_release(&base, &[web(1), unused.clone()], &["Not safe", "waits for it to be healthy"]);
+    expect_release(&having(json!({"disableWait": true})), &[web(1), unused], &["Safe"]);
+    expect_release(&having(json!({"force": true})), &[web(1)], &["Cannot tell", "The setting force"]);
 }

@@ -28,4 +28,5 @@ pub mod stalls;
 mod supervision;
 mod volumes;
 pub mod what_if;
+mod what_if_helm;
 pub mod why;

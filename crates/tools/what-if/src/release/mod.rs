@@ -2,13 +2,24 @@
 //!
 //! Helm keeps a release's manifest in a Secret, which is not read. The annotations of the live objects tell the same.
 
+mod flux;
+
 use std::collections::BTreeSet;
+use std::io::Write as _;
 
 use anyhow::{Result, ensure};
 use api_machinery::meta;
+use api_machinery::value_ext::ValueExt;
+use flate2::Compression;
+use flate2::write::DeflateEncoder;
 use import::copy::Objects;
 use serde_json::Value;
+use why::{Text, text};
 
+use crate::deploy::annotations::HELM;
+use crate::deploy::health::HealthChecks;
+use crate::deploy::method::WriteMethod;
+use crate::finding::Subject;
 use crate::objects::{find, locate, mentions};
 
 pub const NAME: &str = "meta.helm.sh/release-name";
@@ -29,6 +40,17 @@ pub struct Manifests {
     pub previous: Option<Vec<Value>>,
 }
 
+/// What label selectors have told about the Secrets of the change's namespaces. Their annotations are not read.
+#[derive(Clone, Debug, Default)]
+pub struct SecretLabels {
+    /// Where they could be read.
+    pub namespaces: Vec<String>,
+    /// Those with Helm's label.
+    pub of_helm: Vec<Subject>,
+    /// Helm's records of the revisions whose operation has not finished.
+    pub unfinished: Vec<Subject>,
+}
+
 /// A rendered chart.
 #[derive(Clone, Debug, Default)]
 pub struct Release {
@@ -44,6 +66,18 @@ pub struct Release {
     pub objects: Vec<Value>,
     /// The live objects of the release that the chart no longer has.
     pub dropped: Vec<Value>,
+    /// Helm keeps the one with which the release was written last.
+    pub method: WriteMethod,
+    /// Whether it takes objects that are not its own.
+    pub takes_ownership: bool,
+    /// None unless Flux upgrades it.
+    pub health_checks: HealthChecks,
+    pub secret_labels: SecretLabels,
+    /// The record of its last revision, if an operation on that has not finished.
+    pub unfinished: Option<Subject>,
+    /// The settings and steps that are not simulated.
+    pub unknowns: Vec<Text>,
+    pub assumptions: Vec<Text>,
 }
 
 impl Manifests {
@@ -97,11 +131,13 @@ impl Release {
         name: Option<&str>,
         namespace: &str,
         live: &Objects,
+        secret_labels: &SecretLabels,
     ) -> Result<Release> {
-        let installed = installed_objects(live);
+        let mut installed = installed_objects(live);
         let mut release = Release {
             name: name.unwrap_or_default().to_owned(),
             namespace: namespace.to_owned(),
+            secret_labels: secret_labels.clone(),
             ..Release::default()
         };
         if name.is_none() {
@@ -109,6 +145,7 @@ impl Release {
         }
 
         release.is_from_helm = manifests.chart.is_some() || !release.name.is_empty();
+        release.unknowns = HELM.unknowns(&manifests.objects);
 
         let mut kept = BTreeSet::new();
         for object in manifests.objects {
@@ -124,11 +161,14 @@ impl Release {
             }
         }
 
+        installed.retain(|object| release.owns(object));
+        release.is_upgrade = !installed.is_empty();
+        release.learn_method(&installed);
+        release.find_unfinished(live);
+        release.check_size()?;
+        flux::adjust(&mut release, &installed, live);
+
         for object in installed {
-            if !release.owns(&object) {
-                continue;
-            }
-            release.is_upgrade = true;
             let is_in_chart = locate(live, &object, "").is_some_and(|location| kept.contains(&location.key));
             if !is_in_chart && meta::annotation(&object, "helm.sh/resource-policy") != Some("keep") {
                 release.dropped.push(object);
@@ -137,8 +177,74 @@ impl Release {
         Ok(release)
     }
 
+    /// As with Helm's `--force-conflicts`.
+    pub fn force_conflicts(&mut self) {
+        if let WriteMethod::AsManager { is_forced, .. } = &mut self.method {
+            *is_forced = true;
+        }
+    }
+
     pub fn owns(&self, object: &Value) -> bool {
         release_of(object) == Some((&self.namespace, &self.name))
+    }
+
+    /// Helm 4 applies on the server's side, unless Helm 3 wrote the release last. See its `getUpgradeServerSideValue`.
+    fn learn_method(&mut self, installed: &[Value]) {
+        let newest =
+            installed.iter().filter_map(last_write_of_helm).max_by_key(|entry| order_of_writes(entry));
+        self.method = match newest {
+            Some(entry) if entry["operation"] == "Apply" => {
+                WriteMethod::AsManager { name: entry.str_field("manager").to_owned(), is_forced: false }
+            }
+            Some(_) => WriteMethod::Merge,
+            None => WriteMethod::Forced,
+        };
+
+        let mut entries = installed.iter().flat_map(|object| object.array_at("/metadata/managedFields"));
+        if newest.is_none() && entries.any(|entry| entry["manager"] == "kubectl-annotate" && owns_name(entry))
+        {
+            self.unknowns
+                .push("Helm adopts the objects, and Helm 4 may conflict with their field managers.".into());
+        }
+    }
+
+    /// Helm refuses to touch a release while its last revision is pending, as it stays after Helm was interrupted.
+    fn find_unfinished(&mut self, live: &Objects) {
+        if !self.secret_labels.namespaces.contains(&self.namespace) {
+            self.assumptions
+                .push("No operation on the release is pending; its Secrets were not listed.".into());
+        }
+
+        for record in self.secret_labels.unfinished.iter().filter(|record| record.namespace == self.namespace)
+        {
+            let Some((name, revision)) = parse_record_name(&record.name) else { continue };
+            let is_superseded = live.list_in("secrets", &self.namespace).any(|secret| {
+                parse_record_name(meta::name(&secret))
+                    .is_some_and(|other| other.0 == name && other.1 > revision)
+            });
+
+            if !is_superseded && name == self.name {
+                self.unfinished = Some(record.clone());
+            } else if !is_superseded && self.name.is_empty() {
+                self.unknowns
+                    .push(text!("Helm refuses if this is the pending release {}; pass --release.", name));
+            }
+        }
+    }
+
+    /// Helm stores the chart and its output in one Secret, compressed and in base64. The chart's size is not known here.
+    fn check_size(&mut self) -> Result<()> {
+        const MAX_COMPRESSED_BYTES: usize = 256 << 10;
+
+        let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
+        for object in self.objects.iter().chain(&self.hooks).chain(&self.crds) {
+            encoder.write_all(object.to_string().as_bytes())?;
+        }
+        if encoder.finish()?.len() > MAX_COMPRESSED_BYTES && self.is_from_helm {
+            self.unknowns
+                .push("The release may be too large for the Secret of 1 MiB in which Helm stores it.".into());
+        }
+        Ok(())
     }
 
     fn identify(&mut self, manifests: &Manifests, live: &Objects, installed: &[Value]) -> Result<()> {
@@ -178,10 +284,31 @@ pub fn release_of(object: &Value) -> Option<(&str, &str)> {
     meta::annotation(object, NAMESPACE).zip(meta::annotation(object, NAME))
 }
 
-/// Whether an annotation that is a list with commas has this entry.
-pub fn has_entry(hook: &Value, annotation: &str, wanted: &str) -> bool {
-    meta::annotation(hook, annotation)
-        .is_some_and(|list| list.split(',').any(|entry| entry.trim().eq_ignore_ascii_case(wanted)))
+/// The newest entry of an object's `managedFields` that is Helm's. Its library writes under the name of the program that
+/// uses it, such as Terraform's provider.
+pub fn last_write_of_helm(object: &Value) -> Option<&Value> {
+    let entries = object.array_at("/metadata/managedFields").iter().filter(|entry| {
+        let manager = entry.str_field("manager");
+        let is_helm = manager.starts_with("helm") || (owns_name(entry) && !manager.starts_with("kubectl"));
+        is_helm && entry["subresource"].is_null()
+    });
+    entries.max_by_key(|entry| order_of_writes(entry))
+}
+
+/// Within a second, an apply counts as the later one, since it is the stricter.
+fn order_of_writes(entry: &Value) -> (&str, bool) {
+    (entry.str_field("time"), entry["operation"] == "Apply")
+}
+
+/// Whether an entry of `managedFields` has the annotation with the release's name.
+pub fn owns_name(entry: &Value) -> bool {
+    entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{NAME}")].is_object()
+}
+
+/// The release and the revision.
+fn parse_record_name(secret: &str) -> Option<(&str, u64)> {
+    let (name, revision) = secret.strip_prefix("sh.helm.release.v1.")?.rsplit_once(".v")?;
+    Some((name, revision.parse().ok()?))
 }
 
 fn is_hook(object: &Value) -> bool {

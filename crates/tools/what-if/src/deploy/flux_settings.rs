@@ -1,0 +1,47 @@
+//! What Flux's Kustomizations and HelmReleases have in common.
+
+use std::time::Duration;
+
+use api_machinery::value_ext::ValueExt;
+use api_machinery::{duration, meta};
+use import::copy::Objects;
+use serde_json::Value;
+use why::{Text, text};
+
+use crate::finding::Subject;
+use crate::objects::fields;
+use crate::pods::condition;
+
+/// The object of `resource` that the labels with this prefix name. Null if the user may not read it.
+pub fn owner_of(object: &Value, prefix: &str, resource: &str, live: &Objects) -> Value {
+    let [namespace, name] = ["namespace", "name"]
+        .map(|field| meta::label(object, &format!("{prefix}{field}")).unwrap_or_default());
+    live.get(resource, namespace, name).unwrap_or_default()
+}
+
+/// The settings in one section of the owner that are in use, and not among the known ones.
+pub fn unknown_settings(owner: &Value, section: &Value, known: &[&str]) -> Vec<Text> {
+    let mut unknowns = Vec::new();
+    for (name, value) in fields(section) {
+        let is_unused = matches!(value.to_string().as_str(), "null" | "false" | "[]" | "{}" | "\"\"");
+        if !is_unused && !known.contains(&name.as_str()) {
+            unknowns.push(text!("The setting {} of {} is not simulated.", name, Subject::of(owner)));
+        }
+    }
+    unknowns
+}
+
+/// Flux applies nothing until all that `dependsOn` names is ready.
+pub fn unready_dependency(owner: &Value, resource: &str, live: &Objects) -> Option<Text> {
+    let unready = owner.array_at("/spec/dependsOn").iter().find(|dependency| {
+        let namespace = dependency["namespace"].as_str().unwrap_or(meta::namespace(owner));
+        let other = live.get(resource, namespace, dependency.str_field("name")).unwrap_or_default();
+        condition(&other, "Ready")["status"] != "True" || !dependency["readyExpr"].is_null()
+    })?;
+    Some(text!("{} waits for {}, which may not be ready.", Subject::of(owner), unready.str_field("name")))
+}
+
+pub fn parse_duration(setting: &Value) -> Option<Duration> {
+    let nanoseconds = duration::parse_nanoseconds(setting.as_str()?)?;
+    Some(Duration::from_nanos(u64::try_from(nanoseconds).ok()?))
+}

@@ -73,6 +73,7 @@ declare -A tests_of_part=(
   # `skiff what-if`, against what then happens.
   [forecasts]="
     operations::retold_changes::
+    operations::what_if_helm::
     stock::forecasts::
   "
 

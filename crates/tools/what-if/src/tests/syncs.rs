@@ -109,7 +109,8 @@ fn argo_cd_writes_as_kubectl_does() {
         meta::set_annotation(deployment, LAST_APPLIED, &web(2).to_string());
         add_manager(deployment, "autoscaler", json!({"f:spec": {"f:replicas": {}}}));
     });
-    let without_replicas = with(web(2), "spec.replicas", Value::Null);
+    let mut without_replicas = web(2);
+    without_replicas["spec"].as_object_mut().expect("a map").remove("replicas");
     expect_argo(&copy, &[without_replicas], &["Cannot tell", "resets .spec.replicas"]);
 }
 

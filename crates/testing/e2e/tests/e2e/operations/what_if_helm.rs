@@ -8,7 +8,7 @@ const HELMS: [&str; 2] = ["out/helm-3/bin/helm", "out/helm/bin/helm"];
 
 /// It has no pod, so that only Helm's own steps decide.
 const WEB: &str = r#"{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 0, selector: {matchLabels: {app: web}},
-    template: {metadata: {labels: {app: web}}, spec: {containers: [{name: main, image: "app:1"}]}}}}"#;
+    template: {metadata: {labels: {app: web}}, spec: {containers: [{name: main, image: app, env: [{name: MODE, value: old}]}]}}}}"#;
 const SETTINGS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {size: small}}";
 const SECRET: &str = "{apiVersion: v1, kind: Secret, metadata: {name: login}, stringData: {user: shop}}";
 const KEPT_HOOK: &str = r#"{apiVersion: v1, kind: ConfigMap, metadata: {name: hook,
@@ -45,10 +45,10 @@ fn upgrade(
 }
 
 fn upgrades() -> Vec<Upgrade> {
-    const EDIT: &str = "set image deployment/web main=app:hotfix";
+    const EDIT: &str = "set env deployment/web MODE=hotfix";
     const INTERRUPT: &str = "create -f crates/testing/e2e/fixtures/pending-helm-revision.yaml";
 
-    let newer = &WEB.replace("app:1", "app:2");
+    let newer = &WEB.replace("value: old", "value: new");
     let reselected = &WEB.replace("app: web", "app: site");
     let recreated = &WEB.replace("replicas: 0", "replicas: 0, strategy: {type: Recreate}");
     let misspelled = &WEB.replace("replicas: 0", "replicas: 0, minReadySecond: 1");

@@ -52,7 +52,7 @@ pub struct Session {
     pub context: String,
     /// The names of all contexts of the kubeconfig, sorted.
     pub contexts: Vec<String>,
-    /// The flags that select the same cluster in kubectl, whichever context is current by then.
+    /// The flags that select the same cluster in kubectl, whichever context and directory are current by then.
     pub cluster_flags: Vec<String>,
 }
 
@@ -108,11 +108,21 @@ impl KubeconfigFlags {
     ) -> Result<Selection> {
         let variable = |name: &str| variable(name).filter(|value| !value.is_empty());
         let mut file = self.kubeconfig.clone();
-        let local = || local().inspect(|path| file = Some(path.clone()));
         let (source, mut config) = match (&self.kubeconfig, variable("KUBECONFIG")) {
             (Some(path), _) => (path.clone(), read(path).context("--kubeconfig")?),
-            (None, Some(list)) => (list.clone().into(), merge(std::env::split_paths(&list))?),
-            (None, None) => default_kubeconfig(variable, local)?,
+            (None, Some(list)) => {
+                let paths = Vec::from_iter(std::env::split_paths(&list));
+                // In another directory, the variable would name another file.
+                if let [only] = &paths[..]
+                    && only.is_relative()
+                {
+                    file = Some(only.clone());
+                }
+                (list.into(), merge(paths)?)
+            }
+            (None, None) => {
+                default_kubeconfig(variable, || local().inspect(|path| file = Some(path.clone())))?
+            }
         };
         ensure!(has_cluster(&config), "{}: the kubeconfig is missing or has no cluster", source.display());
 
@@ -127,6 +137,7 @@ impl KubeconfigFlags {
         let names = config.array_field("contexts").iter().map(|context| context.str_field("name").to_owned());
         let contexts = Vec::from_iter(BTreeSet::from_iter(names));
 
+        let file = file.map(std::path::absolute).transpose().context("cannot find the working directory")?;
         let mut cluster_flags = Vec::from_iter(file.map(|file| format!("--kubeconfig={}", file.display())));
         if !context.is_empty() {
             cluster_flags.push(format!("--context={context}"));

@@ -7,7 +7,7 @@
 use api_machinery::terminal::escape;
 use serde_json::Value;
 
-/// A quotation is cut after so many characters.
+/// A longer quotation loses its middle.
 const MAX_QUOTED_CHARACTERS: usize = 2000;
 /// A text takes no further values after so many bytes.
 const MAX_TEXT_BYTES: usize = 8 << 10;
@@ -55,12 +55,16 @@ pub const fn count_placeholders(template: &str) -> usize {
 pub struct Quoted(String);
 
 impl Quoted {
-    /// Keeps the first 2,000 characters.
+    /// Keeps the first and the last 1,000 characters. A message that repeats its input has the reason at its end.
     pub fn new(text: &str) -> Quoted {
-        match text.char_indices().nth(MAX_QUOTED_CHARACTERS) {
-            Some((end, _)) => Quoted(format!("{}...", &text[..end])),
-            None => Quoted(text.to_owned()),
+        if text.chars().nth(MAX_QUOTED_CHARACTERS).is_none() {
+            return Quoted(text.to_owned());
         }
+
+        let half = MAX_QUOTED_CHARACTERS / 2;
+        let start = text.char_indices().nth(half).map_or(0, |(at, _)| at);
+        let end = text.char_indices().nth_back(half - 1).map_or(0, |(at, _)| at);
+        Quoted(format!("{}...{}", &text[..start], &text[end..]))
     }
 }
 
@@ -265,7 +269,7 @@ impl Piece for Value {
         match self {
             Value::Null | Value::Bool(_) | Value::Number(_) => text.push(Origin::Own, &json),
             _ if json.len() <= MAX_QUOTED_CHARACTERS => text.push(Origin::Json, &json),
-            // It loses its closing quote when it is cut.
+            // Its quotes may no longer pair up when it is cut.
             _ => Quoted::new(&json).add_to(text),
         }
     }
@@ -322,7 +326,8 @@ mod tests {
         let long = "é\n".repeat(100_000);
         assert_eq!(text!("{}", long).verbatim().chars().count(), MAX_QUOTED_CHARACTERS + 3);
         assert_eq!(text!("{}", long).lines().len(), MAX_LINES + 1);
-        assert!(text!("{}", json!([long])).line().ends_with("...”"));
+        assert!(text!("{}", json!([long])).line().ends_with("\"]”"));
+        assert!(text!("{}", format!("{long}: the reason")).line().ends_with(": the reason”"));
 
         let list = Text::join(&["name"; 100_000], ", ");
         assert!(list.size() < MAX_TEXT_BYTES + 10 && list.line().ends_with("..."));

@@ -2,6 +2,7 @@
 
 const RETRY_MS = 1500;
 const TOAST_MS = 5000;
+const READING_MS_PER_CHARACTER = 100;
 
 /** @param {string} id of an element that is known to exist */
 export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
@@ -36,7 +37,7 @@ let toastTimer = 0;
 export function toast(message) {
   byId('toast').textContent = message;
   clearTimeout(toastTimer);
-  toastTimer = setTimeout(() => byId('toast').replaceChildren(), TOAST_MS);
+  toastTimer = setTimeout(() => byId('toast').replaceChildren(), Math.max(TOAST_MS, message.length * READING_MS_PER_CHARACTER));
 }
 
 /** @typedef {{text: string, style: {colour?: string, background?: string, classes: string[]}}} Run */

@@ -4,7 +4,7 @@
 import { byId, describe, readLines, request, toast, waitToRetry } from './common.js';
 import { mountEditor } from './editor.js';
 import { saveLog, syncLog } from './logs.js';
-import { focusRow, pressHotkey, selectAll, selectedRows, syncSelection } from './rows.js';
+import { awaitPlace, currentPlace, focusEnd, focusRow, isInList, pressHotkey, selectAll, selectedRows, syncPlace, syncSelection } from './rows.js';
 import { syncShell } from './shell.js';
 
 const TYPING_MS = 150;
@@ -119,6 +119,7 @@ function showFrame(frame) {
     byId('main').focus({ preventScroll: true });
     scrollTo(0, 0);
   }
+  syncPlace();
   syncSearch();
   drawEdges();
   syncLog();
@@ -149,8 +150,32 @@ let typingTimer = 0;
 /** @param {string} url */
 function navigate(url) {
   clearTimeout(typingTimer);
-  if (url !== location.href) history.pushState(null, '', url);
+  awaitPlace(null);
+  if (url !== location.href) {
+    history.replaceState({ ...history.state, place: currentPlace() }, '');
+    history.pushState({ hasPrevious: true }, '', url);
+  }
   followPage();
+}
+
+function onHistory() {
+  clearTimeout(typingTimer);
+  awaitPlace(history.state?.place ?? null);
+  followPage();
+}
+
+/** As in k9s, Esc first drops the search, and then goes back. */
+function goBack() {
+  const search = document.getElementById('search');
+  if (search instanceof HTMLInputElement && search.value) clearSearch(search);
+  else if (history.state?.hasPrevious) history.back();
+  else /** @type {HTMLElement | null} */ (app.querySelector('.crumbs a'))?.click();
+}
+
+/** @param {HTMLInputElement} search */
+function clearSearch(search) {
+  search.value = '';
+  search.dispatchEvent(new Event('input', { bubbles: true }));
 }
 
 /** The list that the current page belongs to. */
@@ -180,7 +205,7 @@ function onFilter({ target, type }) {
   if (!isSearch) return navigate(url.href);
   clearTimeout(typingTimer);
   typingTimer = setTimeout(() => {
-    history.replaceState(null, '', url);
+    history.replaceState(history.state, '', url);
     followPage();
   }, TYPING_MS);
 }
@@ -208,7 +233,8 @@ function drawEdges() {
 
 /** @type {{input?: string, original?: string}} */
 let dialogState = {};
-let forecastStream = new AbortController();
+/** Ends the forecast or the drain of the current dialog. */
+let dialogWork = new AbortController();
 
 /** Also while the plan is shown in place of the editor. */
 function hasUnsavedEdit() {
@@ -218,7 +244,7 @@ function hasUnsavedEdit() {
 
 /** It may have shown a Secret, so nothing of it is kept. */
 function closeDialog() {
-  forecastStream.abort();
+  dialogWork.abort();
   dialogState = {};
   dialog.close();
   dialog.replaceChildren();
@@ -238,31 +264,42 @@ function withNamespace(page) {
   return url.href;
 }
 
-/** Takes one step of an action. @param {object} form */
+/** @typedef {{done: string, page: string | null}} Done */
+
+/** @param {object} form @param {AbortSignal} [signal] @returns {Promise<Done | {dialog: string, form: object}>} */
+const takeStep = async (form, signal) => (await request('/data/action', { method: 'POST', body: JSON.stringify(form), signal })).json();
+
+/** @param {Done} reply */
+function finish({ done, page }) {
+  closeDialog();
+  selectAll(false);
+  if (page) navigate(withNamespace(page));
+  toast(done);
+}
+
+/** Takes one step of an action, and shows its result. @param {object} form */
 async function submit(form) {
   if (dialog.ariaBusy) return toast('Another action is still running.');
   dialog.ariaBusy = 'true';
   // What has been sent cannot be cancelled, and the response would replace what is typed meanwhile.
   const controls = [...dialog.querySelectorAll('button'), ...dialog.querySelectorAll('textarea')];
   for (const control of controls) control.disabled = true;
+  dialogWork.abort();
+  dialogWork = new AbortController();
   try {
-    const response = await request('/data/action', { method: 'POST', body: JSON.stringify(form) });
-    /** @type {{done: string, page: string | null} | {dialog: string, form: object}} */
-    const reply = await response.json();
-    if ('done' in reply) {
-      closeDialog();
-      selectAll(false);
-      if (reply.page) navigate(withNamespace(reply.page));
-      return toast(reply.done);
-    }
+    const reply = await takeStep(form);
+    if ('done' in reply) return finish(reply);
+
     dialogState = reply.form;
     dialog.replaceChildren(parse(reply.dialog));
     if (!dialog.open) dialog.showModal();
     mountEditor(dialog);
     loadFields(document.getElementById('fields'));
-    followForecast();
+    followForecast(dialogWork.signal);
+    followDrain(dialogWork.signal);
     // Never the confirming button, which a second Enter would press.
-    /** @type {HTMLElement | null} */ (dialog.querySelector('[name=input], [data-close]'))?.focus({ preventScroll: true });
+    const first = dialog.querySelector('[name=input]:checked') ?? dialog.querySelector('[name=input], [data-close]');
+    if (first instanceof HTMLElement) first.focus({ preventScroll: true });
     dialog.scrollTop = 0;
   } catch (error) {
     toast(`The request failed: ${describe(error)}`);
@@ -272,15 +309,28 @@ async function submit(form) {
   }
 }
 
-/** Cancels the previous dialog's forecast, and shows this one's if it has one. */
-async function followForecast() {
-  forecastStream.abort();
-  forecastStream = new AbortController();
+/** Requests the rounds of a drain, if the dialog shows one. @param {AbortSignal} signal */
+async function followDrain(signal) {
+  while (document.getElementById('draining')) {
+    await waitToRetry();
+    try {
+      const reply = await takeStep({ ...dialogState, step: 'Follow' }, signal);
+      if ('done' in reply) return finish(reply);
+      mergeChildren(dialog, parse(reply.dialog));
+    } catch (error) {
+      if (signal.aborted) return;
+      toast(`The drain cannot go on: ${describe(error)}`);
+    }
+  }
+}
+
+/** Shows the dialog's forecast, if it has one. @param {AbortSignal} signal */
+async function followForecast(signal) {
   const panel = document.getElementById('forecast');
   if (!panel) return;
 
   try {
-    const response = await request('/data/forecast', { method: 'POST', body: JSON.stringify(dialogState), signal: forecastStream.signal });
+    const response = await request('/data/forecast', { method: 'POST', body: JSON.stringify(dialogState), signal });
     for await (const frames of readLines(response)) {
       /** @type {{html: string, done: boolean}} */
       const { html, done } = JSON.parse(frames[frames.length - 1]);
@@ -325,7 +375,7 @@ dialog.addEventListener('close', () => {
 
 addEventListener('beforeunload', (event) => {
   // In a shell, Ctrl+W is meant to delete a word.
-  if (hasUnsavedEdit() || document.querySelector('#terminal:focus-within:not([data-ended])')) event.preventDefault();
+  if (hasUnsavedEdit() || document.querySelector('#draining, #terminal:focus-within:not([data-ended])')) event.preventDefault();
 });
 
 // Mouse and keyboard
@@ -379,23 +429,29 @@ function onKey(event) {
     return event.preventDefault();
   }
   if (isInField) {
-    if (key === 'Escape') byId('main').focus({ preventScroll: true });
-    else if (target.type === 'search' && key === 'ArrowDown') focusRow(1);
+    if (key === 'Escape') {
+      if (target instanceof HTMLInputElement && target.type === 'search') clearSearch(target);
+      byId('main').focus({ preventScroll: true });
+    } else if (target.type === 'search' && key === 'ArrowDown') focusRow(1);
     else if (target.type === 'search' && key === 'Enter') {
       isSearchEntered = true;
       syncSearch();
     } else return;
     return event.preventDefault();
   }
-  const section = previousKey === 'g' && [...app.querySelectorAll('a')].find((link) => link.dataset.key === key);
-  previousKey = key;
+  const followsG = previousKey === 'g';
+  const section = followsG && [...app.querySelectorAll('a')].find((link) => link.dataset.key === key);
+  previousKey = followsG ? '' : key;
   if (section) navigate(section.href);
   else if (key === '/') document.getElementById('search')?.focus();
   else if (key === ':') document.getElementById('find')?.click();
   else if (key === 'c') document.getElementById('context')?.focus();
   else if (key === 'n') document.getElementById('namespace')?.focus();
-  else if (key === 'j') focusRow(1);
-  else if (key === 'k') focusRow(-1);
+  else if (key === 'j' || (key === 'ArrowDown' && isInList())) focusRow(1);
+  else if (key === 'k' || (key === 'ArrowUp' && isInList())) focusRow(-1);
+  else if (key === 'g' && followsG) focusEnd('first');
+  else if (key === 'G') focusEnd('last');
+  else if (key === 'Escape') goBack();
   else if (key === '?') help.showModal();
   // Space presses a button that has the focus.
   else if ((key === ' ' && !(target instanceof HTMLAnchorElement)) || !pressHotkey(key)) return;
@@ -403,11 +459,13 @@ function onKey(event) {
 }
 
 document.documentElement.dataset.theme = localStorage.getItem('theme') ?? '';
+// The browser would scroll before the page is there.
+history.scrollRestoration = 'manual';
 document.addEventListener('click', onClick);
 document.addEventListener('keydown', onKey);
 document.addEventListener('input', onFilter);
 document.addEventListener('change', onFilter);
 document.addEventListener('visibilitychange', followPage);
-addEventListener('popstate', followPage);
+addEventListener('popstate', onHistory);
 addEventListener('resize', drawEdges);
 followPage();

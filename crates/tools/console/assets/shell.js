@@ -9,6 +9,7 @@ const PLAIN_KEYS = { Enter: '\r', Backspace: '\u007f', Tab: '\t', Escape: ESC, F
 const CURSOR_KEYS = { ArrowUp: 'A', ArrowDown: 'B', ArrowRight: 'C', ArrowLeft: 'D', Home: 'H', End: 'F' };
 /** @type {Record<string, number>} */
 const NUMBERED_KEYS = { Insert: 2, Delete: 3, PageUp: 5, PageDown: 6, F5: 15, F6: 17, F7: 18, F8: 19, F9: 20, F10: 21 };
+const MODIFIER_KEYS = ['Control', 'Shift', 'Alt', 'Meta'];
 
 /** @typedef {{text?: string, size?: {rows: number, columns: number}, scroll?: number}} Input */
 /** @typedef {{rows: import('./common.js').Run[][], applicationCursor: boolean, bracketedPaste: boolean}} Frame */
@@ -46,12 +47,12 @@ class Terminal {
     this.url = element.dataset.source ?? '';
 
     const { signal } = this.stopped;
-    this.keyboard.addEventListener('keydown', (event) => this.onKey(event), { signal });
+    element.addEventListener('keydown', (event) => this.onKey(event), { signal });
     this.keyboard.addEventListener('input', (event) => this.onText(event), { signal });
     this.keyboard.addEventListener('compositionend', (event) => this.onText(event), { signal });
-    this.keyboard.addEventListener('paste', (event) => this.onPaste(event), { signal });
+    element.addEventListener('paste', (event) => this.onPaste(event), { signal });
     element.addEventListener('wheel', (event) => this.onWheel(event), { signal, passive: false });
-    // Moving the focus would drop a selection.
+    // Moving the focus would drop a selection, so the element itself has it until the next key.
     element.addEventListener('click', () => getSelection()?.toString() || this.keyboard.focus(), { signal });
     addEventListener('resize', () => this.resize(), { signal });
 
@@ -114,6 +115,13 @@ class Terminal {
   /** @param {KeyboardEvent} event */
   onKey(event) {
     event.stopPropagation();
+    if (event.target !== this.keyboard) {
+      const isCopying = (event.ctrlKey || event.metaKey) && ['c', 'C', 'Insert'].includes(event.key) && getSelection()?.toString();
+      if (isCopying || MODIFIER_KEYS.includes(event.key)) return;
+      // The text or the paste of this key goes to the new focus.
+      this.keyboard.focus();
+    }
+
     const text = encodeKey(event, this.frame.applicationCursor);
     if (!text) return;
     event.preventDefault();

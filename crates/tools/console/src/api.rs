@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use api_client::connect::NoRetry;
+use api_machinery::value_ext::ValueExt;
 use http::header::{ACCEPT, CONTENT_TYPE};
 use http::{Method, Request};
 use http_body_util::BodyExt;
@@ -95,8 +96,32 @@ pub async fn read_refusal(response: http::Response<Body>) -> Unavailable {
         Ok(body) => parse(&body).unwrap_or_default(),
         Err(problem) => return problem,
     };
-    let message = details["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
+    let message = reason_of(&details).unwrap_or_else(|| status.to_string());
     Unavailable::Refused { code: status.as_u16(), message }
+}
+
+/// The part of a Status that tells a user why.
+fn reason_of(status: &Value) -> Option<String> {
+    let reason = match status.array_at("/details/causes") {
+        // The message does not name the budget.
+        [cause] if cause["reason"] == "DisruptionBudget" => cause["message"].as_str(),
+        // The message repeats the whole patched object.
+        [cause] if cause["field"] == "patch" => after_invalid_value(cause.str_field("message")),
+        _ => None,
+    };
+    reason.or(status["message"].as_str()).map(str::to_owned)
+}
+
+/// The detail of `Invalid value: "VALUE": DETAIL`.
+fn after_invalid_value(message: &str) -> Option<&str> {
+    let mut rest = message.strip_prefix("Invalid value: \"")?.chars();
+    loop {
+        match rest.next()? {
+            '"' => return rest.as_str().strip_prefix(": "),
+            '\\' => _ = rest.next(),
+            _ => {}
+        }
+    }
 }
 
 pub async fn collect(body: Body) -> Result<Vec<u8>, Unavailable> {

@@ -47,11 +47,18 @@ impl Filter {
     }
 
     pub fn matches(&self, entry: &Entry) -> bool {
+        self.matches_with(entry, &entry.state.text)
+    }
+
+    /// Also looks for the words in `shown`, which a page adds to the entry.
+    pub fn matches_with(&self, entry: &Entry, shown: &str) -> bool {
+        let shown = shown.to_lowercase();
         let has_word = |word: &String| {
             let (is_wanted, alternatives) =
                 word.strip_prefix('!').map_or((true, word.as_str()), |rest| (false, rest));
             let mut alternatives = alternatives.split('|').filter(|one| !one.is_empty()).peekable();
-            alternatives.peek().is_none() || alternatives.any(|one| entry.mentions(one)) == is_wanted
+            alternatives.peek().is_none()
+                || alternatives.any(|one| entry.mentions(one) || shown.contains(one)) == is_wanted
         };
         self.error.is_none()
             && self.selectors.iter().all(|selector| selector.matches_with(|key| entry.label(key)))

@@ -36,6 +36,7 @@ pub struct Release {
     info: Option<Fields>,
     config: Option<Box<RawValue>>,
     manifest: Option<String>,
+    hooks: Option<Box<RawValue>>,
 }
 
 /// What is used of a release's `chart`, of that one's `metadata`, and of its `info`. One type takes less code than three.
@@ -77,6 +78,8 @@ fn decode_release(encoded: &str) -> Result<Release> {
 pub struct Summary {
     pub chart: String,
     pub app_version: String,
+    /// The revision that this one is a rollback to.
+    pub restored: Option<u64>,
 }
 
 /// The objects of a manifest.
@@ -84,6 +87,14 @@ pub struct Objects {
     /// Of the first [`MAX_OBJECTS`].
     pub references: Vec<Value>,
     pub total: usize,
+    /// `None` if they are too many, too large or invalid.
+    pub hooks: Option<Vec<Hook>>,
+}
+
+/// An object that Helm creates at a step of a release, and may delete after it.
+pub struct Hook {
+    pub reference: Value,
+    pub has_failed: bool,
 }
 
 /// What Reveal shows under one heading.
@@ -96,10 +107,13 @@ pub struct Part {
 impl Release {
     pub fn summary(self) -> Summary {
         let chart = self.chart.unwrap_or_default().metadata.unwrap_or_default();
+        let description = self.info.unwrap_or_default().description;
         let short = |text: &str| shorten(text, MAX_NAME_CHARACTERS);
         Summary {
             chart: format!("{}-{}", short(&chart.name), short(&chart.version)),
             app_version: short(&chart.app_version),
+            // Helm records this nowhere else.
+            restored: description.strip_prefix("Rollback to ").and_then(|number| number.parse().ok()),
         }
     }
 
@@ -115,7 +129,11 @@ impl Release {
         for document in documents.by_ref().take(MAX_OBJECTS) {
             references.push(reference_to(&decode::yaml(document.as_bytes(), None).ok()?.value));
         }
-        Some(Objects { total: references.len() + documents.count(), references })
+        Some(Objects {
+            total: references.len() + documents.count(),
+            references,
+            hooks: parse_hooks(self.hooks.as_deref()),
+        })
     }
 
     pub fn confidential_parts(self) -> Vec<Part> {
@@ -137,6 +155,28 @@ impl Release {
             part("Manifest", Some(self.manifest.unwrap_or_default())),
         ]
     }
+}
+
+fn parse_hooks(json: Option<&RawValue>) -> Option<Vec<Hook>> {
+    let json = json.map_or("[]", RawValue::get);
+    if json.len() > MAX_PART_BYTES {
+        return None;
+    }
+
+    let recorded = api::parse(json.as_bytes()).ok()?;
+    if recorded.array_or_empty().len() > MAX_OBJECTS {
+        return None;
+    }
+
+    let mut hooks = Vec::new();
+    for hook in recorded.array_or_empty() {
+        let object = decode::yaml(hook.str_field("manifest").as_bytes(), None).ok()?.value;
+        hooks.push(Hook {
+            reference: reference_to(&object),
+            has_failed: hook["last_run"]["phase"] == "Failed",
+        });
+    }
+    Some(hooks)
 }
 
 fn reference_to(object: &Value) -> Value {

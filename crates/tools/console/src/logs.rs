@@ -15,8 +15,8 @@ use crate::terminal::LogColours;
 
 pub const MAX_SOURCES: usize = 30;
 /// Shared by all sources.
-const TAIL_LINES: usize = 2000;
-const MAX_LINE_BYTES: usize = 8192;
+pub const TAIL_LINES: usize = 2000;
+const MAX_LINE_BYTES: usize = 1 << 20;
 
 fn log_path(query: &Location, pod: &str, container: &str) -> Result<String> {
     let pod = path::object("v1", Some(query.get("namespace")), "pods", pod).context("invalid pod")?;
@@ -44,7 +44,7 @@ pub fn plain_path(query: &Location) -> Result<String> {
 
 /// A line of JSON for each line of the `sources`, which are `POD/CONTAINER`. The browser sorts them by time.
 ///
-/// With `search`, the logs are read from their start, and only the lines with that text are sent.
+/// With `whole`, the logs are read from their start. With `search`, only the lines with that text are sent.
 pub fn merge(client: &Client, query: &Location) -> Result<BoxStream<'static, Bytes>> {
     let sources: Vec<&str> = query.get("sources").split_terminator(',').collect();
     ensure!(sources.len() <= MAX_SOURCES, "a log has at most {MAX_SOURCES} containers");
@@ -54,7 +54,7 @@ pub fn merge(client: &Client, query: &Location) -> Result<BoxStream<'static, Byt
     for source in &sources {
         let (pod, container) = source.split_once('/').context("a source must be POD/CONTAINER")?;
         let mut path = log_path(query, pod, container)? + "&timestamps=true";
-        if search.is_empty() {
+        if query.get("whole").is_empty() {
             path += &format!("&tailLines={}", TAIL_LINES / sources.len());
         }
 
@@ -110,6 +110,8 @@ struct Lines {
     /// In lower case.
     search: String,
     unfinished: Vec<u8>,
+    /// How many bytes of the unfinished line are beyond the limit.
+    omitted_bytes: usize,
     /// The timestamp of the last line that had one, in Unix microseconds.
     time: i64,
     colours: LogColours,
@@ -119,11 +121,10 @@ impl Lines {
     fn convert(&mut self, chunk: &[u8]) -> String {
         let mut output = String::new();
         for part in chunk.split_inclusive(|byte| *byte == b'\n') {
-            self.unfinished.extend_from_slice(part);
-            if self.unfinished.len() > MAX_LINE_BYTES {
-                self.unfinished.truncate(MAX_LINE_BYTES);
-                self.unfinished.extend_from_slice("…".as_bytes());
-            }
+            let text = part.strip_suffix(b"\n").unwrap_or(part);
+            let kept = text.len().min(MAX_LINE_BYTES - self.unfinished.len());
+            self.unfinished.extend_from_slice(&text[..kept]);
+            self.omitted_bytes += text.len() - kept;
             if part.ends_with(b"\n") {
                 output += &self.finish_line();
             }
@@ -133,8 +134,13 @@ impl Lines {
 
     fn finish_line(&mut self) -> String {
         let bytes = std::mem::take(&mut self.unfinished);
-        let line = String::from_utf8_lossy(&bytes);
-        let mut text = line.trim_end_matches(['\r', '\n']);
+        let omitted_bytes = std::mem::take(&mut self.omitted_bytes);
+        let mut line = String::from_utf8_lossy(&bytes);
+        if omitted_bytes > 0 {
+            *line.to_mut() += &format!("… ({omitted_bytes} more bytes, which Save all includes)");
+        }
+
+        let mut text = line.trim_end_matches('\r');
         if let Some((prefix, rest)) = text.split_once(' ')
             && let Ok(time) = prefix.parse::<jiff::Timestamp>()
         {
@@ -146,7 +152,9 @@ impl Lines {
         if !self.search.is_empty() {
             let plain: String = runs.iter().map(|run| run.text.as_str()).collect();
             if !plain.to_lowercase().contains(&self.search) {
-                return String::new();
+                let notice =
+                    json!({"source": self.source, "notice": "only the first MiB of a line is searched"});
+                return if omitted_bytes > 0 { format!("{notice}\n") } else { String::new() };
             }
         }
         format!("{}\n", json!({"source": self.source, "time": self.time, "runs": runs}))
@@ -175,6 +183,15 @@ mod tests {
         let line = api::parse(lines.convert(b"c\nnext").as_bytes()).expect("one line");
         let text = line["runs"][0]["text"].as_str().expect("text");
         assert_eq!(line["time"], 2_000_000);
-        assert!(text.starts_with("ab") && text.ends_with("b…") && text.len() < MAX_LINE_BYTES);
+        assert!(text.starts_with("ab") && text.ends_with("b… (1048604 more bytes, which Save all includes)"));
+    }
+
+    #[test]
+    fn a_search_covers_a_long_line_or_says_that_it_does_not() {
+        let mut lines = Lines { search: "needle".to_owned(), ..Lines::default() };
+        let mut search = |length| lines.convert(format!("{}needle\n", "x".repeat(length)).as_bytes());
+
+        assert!(search(100_000).contains("needle"));
+        assert!(search(MAX_LINE_BYTES).contains("only the first MiB"));
     }
 }

@@ -1,6 +1,7 @@
 //! What one rendering of a page reads: its URL, and the caches.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,10 +10,12 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::api::{self, Unavailable};
-use crate::cluster::Cluster;
+use crate::cluster::diagnosis::{self, Problems};
 use crate::cluster::discovery::{ObjectRef, Resource};
+use crate::cluster::entry::State;
 use crate::cluster::lookups::{Freshness, Loaded};
 use crate::cluster::watches::Listing;
+use crate::cluster::{Cluster, health};
 use crate::location::Location;
 
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,6 +30,8 @@ pub struct View<'a> {
     /// Unix seconds.
     pub now: i64,
     is_loading: Cell<bool>,
+    /// By namespace, so that all parts of a page rest on the same verdicts.
+    problems: RefCell<BTreeMap<String, Loaded<Problems>>>,
 }
 
 impl<'a> View<'a> {
@@ -38,7 +43,15 @@ impl<'a> View<'a> {
             chosen => chosen,
         };
         let now = cluster.clock.now().as_second();
-        View { cluster, location, namespace, is_restricted, now, is_loading: Cell::new(false) }
+        View {
+            cluster,
+            location,
+            namespace,
+            is_restricted,
+            now,
+            is_loading: Cell::new(false),
+            problems: RefCell::default(),
+        }
     }
 
     /// Whether the page read something that has not arrived yet.
@@ -58,7 +71,45 @@ impl<'a> View<'a> {
         loaded
     }
 
+    /// The problems that concern a namespace, or the cluster if it is empty.
+    pub fn problems(&self, namespace: &str) -> Loaded<Problems> {
+        let scope = if self.namespace.is_empty() { "" } else { namespace };
+        let mut known = self.problems.borrow_mut();
+        let problems =
+            known.entry(scope.to_owned()).or_insert_with(|| diagnosis::problems(self.cluster, scope));
+        self.track(problems.clone())
+    }
+
+    /// The state to show for an object that says `own` of itself.
+    pub fn state_of(&self, target: &ObjectRef, own: State) -> State {
+        let ObjectRef { resource, namespace, name } = target;
+        let problems = self.problems(namespace);
+        let verdicts = problems.as_ref().map(|problems| &problems.verdicts);
+        health::assess(verdicts, &resource.kind, namespace, name, &own).unwrap_or(own)
+    }
+
+    /// Objects with the states to show for them.
     pub fn list(&self, resource_id: &str, namespace: &str) -> Listing {
+        let mut listing = self.list_unassessed(resource_id, namespace);
+        let Ok(resource) = self.cluster.resource(resource_id) else { return listing };
+        if listing.entries.is_empty() || resource.kind == "Event" {
+            return listing;
+        }
+
+        let problems = self.problems(if resource.is_namespaced { namespace } else { "" });
+        let verdicts = problems.as_ref().map(|problems| &problems.verdicts);
+        for entry in listing.entries.iter_mut().filter(|entry| entry.is_readable()) {
+            if let Some(state) =
+                health::assess(verdicts, &resource.kind, &entry.namespace, &entry.name, &entry.state)
+            {
+                Arc::make_mut(entry).state = state;
+            }
+        }
+        listing
+    }
+
+    /// For a reader that shows no state. It does not start the rules.
+    pub fn list_unassessed(&self, resource_id: &str, namespace: &str) -> Listing {
         let listing = self.cluster.list(resource_id, namespace);
         self.note_problem(listing.problem.as_ref());
         listing
@@ -74,7 +125,7 @@ impl<'a> View<'a> {
 
     /// Changes with the object; or with time, for a user who may not list it.
     pub fn version_of(&self, target: &ObjectRef) -> u64 {
-        let listing = self.list(&target.resource.id, &target.namespace);
+        let listing = self.list_unassessed(&target.resource.id, &target.namespace);
         listing.find(&target.name).map_or(self.now.unsigned_abs() / 5, |entry| entry.version)
     }
 
@@ -157,7 +208,7 @@ impl<'a> View<'a> {
 
     /// The search words, in lowercase.
     pub fn search(&self) -> String {
-        self.location.get("q").to_lowercase()
+        self.location.get("q").trim().to_lowercase()
     }
 
     pub fn age(&self, time: i64) -> String {

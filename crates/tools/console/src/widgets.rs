@@ -15,6 +15,7 @@ use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{Entry, Health, State, abbreviate};
 use crate::cluster::watches::Listing;
 use crate::containment::{self, Failure};
+use crate::difference::{Difference, Line};
 use crate::view::View;
 
 const MAX_POD_SQUARES: usize = 40;
@@ -33,7 +34,7 @@ impl Render for Health {
             Health::Broken => "broken",
             Health::Changing => "changing",
             Health::Healthy => "healthy",
-            Health::Neutral => "neutral",
+            Health::Unknown | Health::Neutral => "neutral",
         });
     }
 }
@@ -171,9 +172,15 @@ fn pager(view: &View<'_>, page: usize, pages: usize) -> Markup {
     html! {
         @if pages > 1 {
             nav.pager aria-label="Pages" {
-                @if page > 1 { a.button href=(link(page - 1)) { "Previous" } }
+                @if page > 1 {
+                    a.button rel="first" href=(link(1)) { "First" }
+                    a.button rel="prev" href=(link(page - 1)) { "Previous" }
+                }
                 span { "Page " (page) " of " (pages) }
-                @if page < pages { a.button href=(link(page + 1)) { "Next" } }
+                @if page < pages {
+                    a.button rel="next" href=(link(page + 1)) { "Next" }
+                    a.button rel="last" href=(link(pages)) { "Last" }
+                }
             }
         }
     }
@@ -283,13 +290,25 @@ fn event(view: &View<'_>, entry: &Entry) -> Markup {
     }
 }
 
+/// Every line that differs.
 pub fn diff(fields: &[FieldChange]) -> Markup {
-    html! {
-        @for field in fields {
+    html! { @for field in fields { (Difference::of(field)) } }
+}
+
+impl Render for Difference {
+    fn render(&self) -> Markup {
+        html! {
             div.diff {
-                div.path { (field.path) }
-                @if let Some(before) = &field.before { del { (abbreviate(before, usize::MAX)) } }
-                @if let Some(after) = &field.after { ins { (abbreviate(after, usize::MAX)) } }
+                div.path { (self.path) }
+                @for line in &self.lines {
+                    @match line {
+                        Line::Same(text) => { div.same { (text) } }
+                        Line::Removed(text) => { del { (text) } }
+                        Line::Added(text) => { ins { (text) } }
+                        Line::Skipped(lines) => { div.skipped { (count(*lines, "unchanged line")) } }
+                    }
+                }
+                @if self.omitted_lines > 0 { div.skipped { "and " (count(self.omitted_lines, "more changed line")) } }
             }
         }
     }

@@ -8,7 +8,8 @@ use serde_json::Value;
 use why::hazards::{self, Hazard};
 use why::{Quoted, Text, text};
 
-use crate::api;
+use super::outcome::held_rollout;
+use crate::api::{self, Unavailable};
 use crate::cluster::discovery::ObjectRef;
 
 const KEPT_FILES: &str = "The volume is deleted. Its node keeps the files for up to seven days, during which skiff volume \
@@ -28,7 +29,14 @@ pub fn of_update(current: &Value, patched: &Value) -> Vec<Text> {
     let (old, new) = (&current["spec"], &patched["spec"]);
     let kind = meta::kind(current);
     let is_workload = meta::api_version(current) == "apps/v1";
-    let replaces_pods = is_workload && kind != "ReplicaSet" && old["template"] != new["template"];
+    let has_new_template = is_workload && old["template"] != new["template"];
+    let held = if has_new_template { held_rollout(patched) } else { None };
+    warnings.extend(held.map(Text::from));
+
+    // A partition holds only some of the pods.
+    let partition = new["updateStrategy"]["rollingUpdate"]["partition"].as_i64().unwrap_or(0);
+    let is_partial = partition > 0 && new["replicas"].as_i64() > Some(partition);
+    let replaces_pods = has_new_template && (held.is_none() || is_partial);
     let removes_pods = is_workload && new["replicas"].as_i64() < old["replicas"].as_i64();
     let has_gap = new["strategy"]["type"] == "Recreate" || (kind == "StatefulSet" && new["replicas"] == 1);
     let is_suspended = |spec: &Value| spec["suspend"] == true;
@@ -101,6 +109,45 @@ pub async fn of_deletion(client: &Client, target: &ObjectRef, object: &Value) ->
         ),
     ]));
     warnings
+}
+
+/// What keeps a PVC or a PersistentVolume, and so its data, until some later time.
+pub async fn obstacle_to_deletion(client: &Client, target: &ObjectRef, object: &Value) -> Option<Text> {
+    match target.resource.id.as_str() {
+        "persistentvolumes" if object["status"]["phase"] == "Bound" => {
+            let pvc = &object["spec"]["claimRef"];
+            Some(text!(
+                "It is deleted only once its PVC {}/{} is gone.",
+                pvc.str_field("namespace"),
+                pvc.str_field("name")
+            ))
+        }
+        "persistentvolumeclaims" => match pods_using(client, target).await {
+            Ok(pods) if pods.is_empty() => None,
+            Ok(pods) => Some(text!(
+                "It is deleted only once the pods that use it are gone, such as at their next rollout or drain: {}",
+                Text::join(&pods, ", ")
+            )),
+            Err(error) => Some(text!(
+                "It is deleted only once no pod uses it. The pods cannot be read: {}",
+                Quoted::new(&error.to_string())
+            )),
+        },
+        _ => None,
+    }
+}
+
+async fn pods_using(client: &Client, pvc: &ObjectRef) -> Result<Vec<String>, Unavailable> {
+    let pods = api::get(client, &format!("/api/v1/namespaces/{}/pods", escape(&pvc.namespace))).await?;
+    let uses_pvc = |pod: &&Value| {
+        let is_pvc = |volume: &Value| match volume.get("ephemeral") {
+            Some(_) => format!("{}-{}", meta::name(pod), volume.str_field("name")) == pvc.name,
+            None => volume["persistentVolumeClaim"]["claimName"] == pvc.name,
+        };
+        // A pod that is not scheduled does not protect it.
+        !pod.str_at("/spec/nodeName").is_empty() && pod.array_at("/spec/volumes").iter().any(is_pvc)
+    };
+    Ok(pods.array_field("items").iter().filter(uses_pvc).map(|pod| meta::name(pod).to_owned()).collect())
 }
 
 fn effect_of_deletion(resource: &str, object: &Value) -> &'static str {

@@ -2,8 +2,10 @@
 
 use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
-use serde_json::Value;
+use serde_json::{Value, json};
 
+use super::drain::{Eviction, Remaining};
+use super::merge::Conflicts;
 use super::plan::Plan;
 use super::{Action, Form, Step, secret_text};
 use crate::location::Location;
@@ -32,7 +34,9 @@ fn frame(form: &Form, content: Markup, buttons: Option<Markup>) -> Markup {
             }
             (content)
             footer {
-                button type="button" data-close { @if buttons.is_some() { "Cancel" } @else { "Close" } }
+                button type="button" data-close {
+                    @if buttons.is_none() { "Close" } @else if form.evicted.is_empty() { "Cancel" } @else { "Stop draining" }
+                }
                 @if let Some(buttons) = buttons { (buttons) }
             }
         }
@@ -52,6 +56,8 @@ pub fn input(form: &Form, error: Option<&anyhow::Error>) -> Markup {
                 label.field { "Image" input name="image" required value=(form.image); }
                 p.muted { "A new container with this image shares the network and the processes of that one." }
             }
+        } @else if form.action == Action::RollBack {
+            (revisions(form))
         } @else if form.action == Action::Forward {
             label.field { "Ports" input name="input" required placeholder="8080:80" value=(form.input); }
             p.muted { "LOCAL:REMOTE, or :REMOTE for any free port on this machine." }
@@ -60,6 +66,25 @@ pub fn input(form: &Form, error: Option<&anyhow::Error>) -> Markup {
         }
     };
     frame(form, content, Some(html! { button.primary value="Review" { "Review" } }))
+}
+
+fn revisions(form: &Form) -> Markup {
+    html! {
+        ul.rows #revisions aria-label="Earlier revisions" {
+            @for choice in &form.revisions {
+                @let number = choice.number.to_string();
+                li {
+                    label.line {
+                        input type="radio" name="input" required value=(number) checked[number == form.input];
+                        strong { "Revision " (number) } (widgets::object_name(&choice.images))
+                        @if !choice.change_cause.is_empty() { (widgets::quotation(&choice.change_cause)) }
+                        @if choice.is_abandoned { span.tag { "was rolled back" } }
+                        @if choice.has_ready_pods { span.tag { "has ready pods" } }
+                    }
+                }
+            }
+        }
+    }
 }
 
 fn editor(form: &Form) -> Markup {
@@ -78,10 +103,68 @@ fn editor(form: &Form) -> Markup {
 }
 
 pub fn failure(form: &Form, error: &anyhow::Error) -> Markup {
+    if let Some(conflicts) = error.downcast_ref() {
+        return conflict(form, conflicts);
+    }
     if form.takes_input() && form.step != Step::Open {
         return input(form, Some(error));
     }
     frame(form, widgets::error_notice(error), None)
+}
+
+fn conflict(form: &Form, Conflicts(fields): &Conflicts) -> Markup {
+    let content = html! {
+        p.notice role="alert" { "Somebody else has changed the same fields. Choose whose values they get; all other changes are merged." }
+        h3 { "Theirs (−) and yours (+)" }
+        (widgets::diff(fields))
+    };
+    let buttons = html! {
+        @if form.takes_input() { button value="Back" { "Back" } }
+        button value="KeepTheirs" { "Keep theirs" }
+        button value="UseMine" { "Use mine" }
+    };
+    frame(form, content, Some(buttons))
+}
+
+/// The browser requests the next round for as long as it shows `#draining`.
+pub fn drain_progress(form: &Form, Remaining { blocked, terminating, unconfirmed }: &Remaining) -> Markup {
+    let start = |action: Action, resource: &str, namespace: &str, name: &str| json!({"action": action, "resource": resource, "namespace": namespace, "name": name, "context": form.context});
+    // In another tab, since the drain needs this one.
+    let link = |segments: &[&str], namespace: &str, label: &str| {
+        let page = Location::new(segments).with("ns", namespace).with("context", &form.context);
+        html! { a href=(page) target="_blank" { (label) } }
+    };
+    let pod_link = |Eviction { namespace, name, .. }: &Eviction| {
+        link(&["resources", "pods", namespace, name], namespace, &format!("{namespace}/{name}"))
+    };
+
+    let waiting = blocked.len() + terminating.len();
+    let content = html! {
+        @if waiting > 0 {
+            p #draining .loading { "Waiting for " (widgets::count(waiting, "pod")) ". If you stop, the node stays cordoned." }
+        }
+        @if !blocked.is_empty() {
+            h3 { "Not evicted yet" }
+            p.muted { "The drain keeps trying. Add replicas or relax the budget, or delete a pod in spite of its budget and drain again." }
+            ul.rows #blocked {
+                @for (pod, refusal) in blocked {
+                    li id=(pod.uid) {
+                        div.line {
+                            (pod_link(pod))
+                            span.end { (link(&["resources", "poddisruptionbudgets.policy"], &pod.namespace, "Budgets")) }
+                            button.danger type="button" data-action=(start(Action::Delete, "pods", &pod.namespace, &pod.name)) { "Delete" }
+                        }
+                        (refusal)
+                    }
+                }
+            }
+        }
+        @for (title, pods) in [("Terminating", terminating), ("Arrived after you confirmed; drain again to evict them", unconfirmed)] {
+            @if !pods.is_empty() { h3 { (title) } ul.chips { @for pod in pods { li { (pod_link(pod)) } } } }
+        }
+    };
+    let uncordon = html! { button type="button" data-action=(start(Action::Uncordon, "nodes", "", &form.name)) { "Stop and uncordon" } };
+    frame(form, content, (waiting > 0).then_some(uncordon))
 }
 
 pub fn effects(plan: &Plan) -> Markup {

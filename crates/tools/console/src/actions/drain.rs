@@ -1,8 +1,8 @@
 //! Evicts the pods of a node, as `kubectl drain` does.
+//!
+//! A drain goes in rounds, which its dialog requests. So it stops when the user closes that.
 
-use std::time::Duration;
-
-use anyhow::{Result, bail};
+use anyhow::{Result, ensure};
 use api_client::path::escape;
 use api_client::selector;
 use api_machinery::meta;
@@ -10,21 +10,28 @@ use api_machinery::value_ext::ValueExt;
 use http::Method;
 use kube::Client;
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
 
-use crate::api;
-
-pub const TIMEOUT: Duration = Duration::from_secs(60);
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+use crate::api::{self, Unavailable};
 
 #[derive(Debug)]
 pub struct Eviction {
     pub namespace: String,
     pub name: String,
-    uid: String,
+    pub uid: String,
     /// Whether no controller will replace the pod.
     pub is_unmanaged: bool,
     pub has_local_data: bool,
+    is_terminating: bool,
+}
+
+/// What is left after a round.
+#[derive(Default)]
+pub struct Remaining {
+    /// The pods whose eviction was refused.
+    pub blocked: Vec<(Eviction, Unavailable)>,
+    pub terminating: Vec<Eviction>,
+    /// The pods that have come since the user confirmed the others.
+    pub unconfirmed: Vec<Eviction>,
 }
 
 pub async fn list_evictions(client: &Client, node: &str) -> Result<Vec<Eviction>> {
@@ -45,34 +52,40 @@ fn eviction_of(pod: &Value) -> Option<Eviction> {
         uid: metadata.str_field("uid").to_owned(),
         is_unmanaged: meta::controller(pod).is_none(),
         has_local_data: pod.array_at("/spec/volumes").iter().any(|volume| volume["emptyDir"].is_object()),
+        is_terminating: meta::is_deleting(pod),
     })
 }
 
-/// Returns once every eviction is accepted. Those that a PodDisruptionBudget refuses are retried until the timeout.
-pub async fn evict_all(client: &Client, mut remaining: Vec<Eviction>) -> Result<()> {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        for pod in std::mem::take(&mut remaining) {
-            let Eviction { namespace, name, uid, .. } = &pod;
-            let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", escape(namespace), escape(name));
-            let eviction = json!({
-                "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
-                "deleteOptions": {"preconditions": {"uid": uid}},
-            });
+/// Tries once to evict each of the `confirmed` UIDs that is still on the node.
+pub async fn run_round(client: &Client, node: &str, confirmed: &[String]) -> Result<Remaining> {
+    let current = api::get(client, &format!("/api/v1/nodes/{}", escape(node))).await?;
+    ensure!(
+        current["spec"]["unschedulable"] == true,
+        "the drain has stopped, because the node was uncordoned"
+    );
 
-            match api::write(client, Method::POST, &path, &eviction).await {
-                Ok(_) => {}
-                // The pod is gone, or a new pod has taken its name.
-                Err(error)
-                    if error.has_code(404) || (error.has_code(409) && error.to_string().contains("UID")) => {}
-                Err(error) if error.has_code(429) && Instant::now() < deadline => remaining.push(pod),
-                Err(error) => bail!("the node is cordoned, but {namespace}/{name} was not evicted: {error}"),
+    let mut remaining = Remaining::default();
+    for pod in list_evictions(client, node).await? {
+        if !confirmed.contains(&pod.uid) {
+            remaining.unconfirmed.push(pod);
+        } else if pod.is_terminating {
+            remaining.terminating.push(pod);
+        } else {
+            match evict(client, &pod).await {
+                Ok(()) => remaining.terminating.push(pod),
+                Err(refusal) if refusal.has_code(404) => {}
+                Err(refusal) => remaining.blocked.push((pod, refusal)),
             }
         }
-
-        if remaining.is_empty() {
-            return Ok(());
-        }
-        sleep(RETRY_INTERVAL).await;
     }
+    Ok(remaining)
+}
+
+async fn evict(client: &Client, Eviction { namespace, name, uid, .. }: &Eviction) -> Result<(), Unavailable> {
+    let path = format!("/api/v1/namespaces/{}/pods/{}/eviction", escape(namespace), escape(name));
+    let eviction = json!({
+        "apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name},
+        "deleteOptions": {"preconditions": {"uid": uid}},
+    });
+    api::write(client, Method::POST, &path, &eviction).await.map(drop)
 }

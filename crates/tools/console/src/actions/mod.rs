@@ -6,6 +6,8 @@ mod create;
 mod dialogs;
 mod drain;
 mod forecast;
+mod merge;
+mod outcome;
 mod patch;
 mod plan;
 mod rollback;
@@ -20,10 +22,12 @@ use maud::Markup;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use why::{Text, text};
 
 pub use self::buttons::{RowActions, button, create_button, remedy_button, selection_buttons};
 pub use self::forecast::Forecaster;
-use self::plan::Plan;
+use self::merge::Side;
+use self::plan::{Executed, Plan};
 use crate::api::{self, Unavailable};
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{all_containers, container_status, default_container};
@@ -196,7 +200,12 @@ enum Step {
     /// From the plan to the input.
     Back,
     Review,
+    /// From a conflict to the plan.
+    UseMine,
+    KeepTheirs,
     Confirm,
+    /// The next round of a drain.
+    Follow,
 }
 
 /// The state of a dialog, which the browser keeps.
@@ -216,6 +225,15 @@ pub struct Form {
     /// The containers that a shell can run in.
     #[serde(default)]
     choices: Vec<String>,
+    /// The revisions that a rollback can restore.
+    #[serde(default)]
+    revisions: Vec<rollback::Choice>,
+    /// Whose values win in a conflict.
+    #[serde(default)]
+    winner: Option<Side>,
+    /// The UIDs of the pods that a running drain evicts.
+    #[serde(default)]
+    evicted: Vec<String>,
     #[serde(default)]
     step: Step,
     /// The replicas, the YAML, a patch, the time of a restart, a new Job's name, a container, ports, or a revision.
@@ -234,8 +252,15 @@ pub struct Form {
 
 impl Form {
     fn takes_input(&self) -> bool {
-        matches!(self.action, Action::Scale | Action::Edit | Action::Create | Action::Forward | Action::Debug)
-            || self.choices.len() > 1
+        matches!(
+            self.action,
+            Action::Scale
+                | Action::Edit
+                | Action::Create
+                | Action::Forward
+                | Action::Debug
+                | Action::RollBack
+        ) || self.choices.len() > 1
     }
 
     fn replicas(&self) -> Result<u32> {
@@ -244,18 +269,19 @@ impl Form {
 
     /// Whether the user has confirmed this plan for this cluster. If not, it becomes the plan to confirm.
     fn confirms(&mut self, cluster: &Cluster, plan: &str) -> bool {
-        // A restored copy of a cluster has the same UIDs, and a new cluster may get the address of an old one.
-        let session = &cluster.session;
-        let description = format!(
-            "{:?} {} {:?} {plan}",
-            session.context, session.address, session.config.endpoint.authority
-        );
-        let fingerprint = STANDARD.encode(digest(&SHA256, description.as_bytes()));
-
+        let fingerprint = fingerprint(cluster, plan);
         let is_confirmed = self.step == Step::Confirm && self.fingerprint == fingerprint;
         self.fingerprint = fingerprint;
         is_confirmed
     }
+}
+
+fn fingerprint(cluster: &Cluster, plan: &str) -> String {
+    // A restored copy of a cluster has the same UIDs, and a new cluster may get the address of an old one.
+    let session = &cluster.session;
+    let description =
+        format!("{:?} {} {:?} {plan}", session.context, session.address, session.config.endpoint.authority);
+    STANDARD.encode(digest(&SHA256, description.as_bytes()))
 }
 
 enum Reply {
@@ -298,8 +324,13 @@ async fn advance(cluster: &Cluster, form: &mut Form) -> Result<Reply> {
         return reveal_secret(cluster, &target, form).await;
     }
 
-    if form.step == Step::Open {
-        propose_input(cluster, &target, form).await?;
+    match form.step {
+        Step::Open => propose_input(cluster, &target, form).await?,
+        Step::Back | Step::Review => form.winner = None,
+        Step::UseMine => form.winner = Some(Side::Mine),
+        Step::KeepTheirs => form.winner = Some(Side::Theirs),
+        Step::Confirm => {}
+        Step::Follow => return follow_drain(cluster, &target, form).await,
     }
     if form.takes_input() && matches!(form.step, Step::Open | Step::Back) {
         return Ok(Reply::Dialog(dialogs::input(form, None)));
@@ -342,6 +373,16 @@ async fn propose_input(cluster: &Cluster, target: &ObjectRef, form: &mut Form) -
             }
             form.input = yaml::to_text(&object)?;
             form.original = form.input.clone();
+        }
+        Action::RollBack => {
+            let workload = api::get(client, &path).await?;
+            form.revisions = rollback::choices(&rollback::list_revisions(cluster, target, &workload).await?)?;
+            // A remedy brings its revision.
+            if form.input.is_empty()
+                && let Some(proposed) = rollback::propose(&form.revisions)
+            {
+                form.input = proposed.number.to_string();
+            }
         }
         Action::Run => {
             // A Job's name becomes a label value, which has at most 63 characters.
@@ -393,15 +434,36 @@ async fn review_or_execute(cluster: &Cluster, target: &ObjectRef, form: &mut For
         return Ok(Reply::Dialog(dialogs::confirmation(form, dialogs::effects(&plan), &[plan.command])));
     }
 
-    let page = plan.execute(cluster, target).await?;
+    let evicted = Vec::from_iter(plan.evictions.iter().map(|pod| pod.uid.clone()));
+    let Executed { page, pending } = plan.execute(cluster, target).await?;
     let message = match form.action {
+        Action::Drain => {
+            form.fingerprint = fingerprint(cluster, &format!("{target} {evicted:?}"));
+            form.evicted = evicted;
+            return follow_drain(cluster, target, form).await;
+        }
         Action::Shell | Action::Debug => format!("Opening a shell in {target}"),
         Action::Forward => format!("Forwarding a port to {target}"),
         Action::Run => format!("Created Job {}", form.input),
-        action => {
-            why::text!("{} {} {}: done", why::Text::from(action.label()), target.resource.kind, target.name)
-                .line()
-        }
+        action => report(action, target, pending),
     };
     Ok(Reply::Done { message, page })
+}
+
+fn report(action: Action, target: &ObjectRef, pending: Option<Text>) -> String {
+    let outcome = pending.map_or("done".into(), |pending| text!("accepted. {}", pending));
+    text!("{} {} {}: {}", Text::from(action.label()), target.resource.kind, target.name, outcome).line()
+}
+
+/// Runs one round of a drain that the user has confirmed.
+async fn follow_drain(cluster: &Cluster, node: &ObjectRef, form: &Form) -> Result<Reply> {
+    let confirmed = fingerprint(cluster, &format!("{node} {:?}", form.evicted));
+    ensure!(form.action == Action::Drain && form.fingerprint == confirmed, "this drain was not confirmed");
+
+    let round = drain::run_round(&cluster.session.client, &node.name, &form.evicted).await;
+    let remaining = round.context("The drain is not complete; choose Drain to go on with it")?;
+    if remaining.blocked.is_empty() && remaining.terminating.is_empty() && remaining.unconfirmed.is_empty() {
+        return Ok(Reply::Done { message: report(Action::Drain, node, None), page: None });
+    }
+    Ok(Reply::Dialog(dialogs::drain_progress(form, &remaining)))
 }

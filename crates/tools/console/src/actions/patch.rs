@@ -1,6 +1,6 @@
-//! Turns an edit or a revert into a JSON patch that leaves everybody else's changes alone.
+//! Reads an edit, and turns the difference between two states into a JSON patch.
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, ensure};
 use api_machinery::decode;
 use serde_json::{Value, json};
 
@@ -24,16 +24,10 @@ pub fn parse_edit(text: &str) -> Result<Value> {
     Ok(decoded.value)
 }
 
-/// The operations that carry the change from `old` to `new` over to `current`.
-pub fn rebase(old: &Value, new: &Value, current: &Value) -> Result<Vec<Value>> {
-    // Making a change is undoing its opposite.
-    let wanted = why::history::undo(new, old, current).map_err(|conflict| {
-        anyhow!("{} has been changed since, and would be overwritten", conflict.path.trim_start_matches('.'))
-    })?;
-
+pub fn operations(current: &Value, wanted: &Value) -> Vec<Value> {
     let mut operations = Vec::new();
-    append_operations("", current, &wanted, &mut operations);
-    Ok(operations)
+    append_operations("", current, wanted, &mut operations);
+    operations
 }
 
 fn append_operations(path: &str, old: &Value, new: &Value, operations: &mut Vec<Value>) {
@@ -65,15 +59,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edit_keeps_other_changes_and_refuses_to_overwrite_one() {
-        let old = json!({"a/b": 1, "gone": 1, "replicas": 1});
-        let new = json!({"a/b": 2, "replicas": 1});
-        let operations =
-            rebase(&old, &new, &json!({"a/b": 1, "gone": 1, "replicas": 5})).expect("no conflict");
+    fn a_patch_names_only_the_fields_that_differ() {
+        let found =
+            operations(&json!({"a/b": 1, "gone": 1, "replicas": 5}), &json!({"a/b": 2, "replicas": 5}));
         let expected =
             json!([{"op": "remove", "path": "/gone"}, {"op": "replace", "path": "/a~1b", "value": 2}]);
-        assert_eq!(Value::from(operations), expected);
-        let conflict = rebase(&old, &new, &json!({"a/b": 3})).expect_err("a conflict");
-        assert!(conflict.to_string().starts_with("a/b has been changed"));
+        assert_eq!(Value::from(found), expected);
     }
 }

@@ -10,7 +10,8 @@ use why::history::{self, FieldChange};
 use why::{Quoted, Text, text};
 
 use super::drain::{self, Eviction};
-use super::{Action, Form, MAX_ATTEMPTS, consequences, is_conflict, patch, rollback, secret_text};
+use super::merge::{Conflicts, Side, merge};
+use super::{Action, Form, MAX_ATTEMPTS, consequences, is_conflict, outcome, patch, rollback, secret_text};
 use crate::api;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::forward::{self, Ports};
@@ -40,12 +41,21 @@ enum Write {
     Forward(Ports),
 }
 
+/// What a write has led to.
+#[derive(Default)]
+pub struct Executed {
+    /// That of the session that it has started.
+    pub page: Option<Location>,
+    /// What it waits for.
+    pub pending: Option<Text>,
+}
+
 pub struct Plan {
     pub command: String,
     pub warnings: Vec<Text>,
     pub fields: Vec<FieldChange>,
     pub evictions: Vec<Eviction>,
-    /// The object after the patch, from the dry run.
+    /// The object after the write, from the dry run.
     pub patched: Value,
     write: Write,
     path: String,
@@ -54,6 +64,8 @@ pub struct Plan {
     is_confidential: bool,
     /// The container that the patch adds, in which a shell then opens.
     debug_container: Option<String>,
+    /// What is known to hold up a deletion.
+    obstacle: Option<Text>,
 }
 
 impl Plan {
@@ -127,26 +139,29 @@ impl Plan {
         format!("{uid} {:?} {replaced:?} {:?} {:?}", self.write, self.evictions, self.warnings)
     }
 
-    /// Returns the page of the session that it has started, if any.
-    pub async fn execute(mut self, cluster: &Cluster, target: &ObjectRef) -> Result<Option<Location>> {
+    /// Of a drain, this is only the cordon.
+    pub async fn execute(mut self, cluster: &Cluster, target: &ObjectRef) -> Result<Executed> {
+        let session = |id: &str| Executed { page: Some(Location::new(&["sessions", id])), pending: None };
         match &self.write {
             Write::Shell { container } => {
-                let id = cluster.start_shell(target, container, ContainerState::Running)?;
-                Ok(Some(Location::new(&["sessions", &id])))
+                return Ok(session(&cluster.start_shell(target, container, ContainerState::Running)?));
             }
             Write::Forward(ports) => {
                 cluster.start_forward(target, *ports).await?;
-                Ok(Some(Location::new(&["sessions"])))
+                return Ok(session(""));
             }
-            _ => {
-                self.send(cluster, target, false).await?;
-                drain::evict_all(&cluster.session.client, self.evictions).await?;
-
-                let Some(container) = &self.debug_container else { return Ok(None) };
-                let id = cluster.start_shell(target, container, ContainerState::Starting)?;
-                Ok(Some(Location::new(&["sessions", &id])))
-            }
+            _ => self.send(cluster, target, false).await?,
         }
+
+        if let Some(container) = &self.debug_container {
+            return Ok(session(&cluster.start_shell(target, container, ContainerState::Starting)?));
+        }
+        let pending = match self.write {
+            Write::Patch(_) | Write::StrategicPatch(_) => outcome::of_update(&self.current, &self.patched),
+            Write::Delete => outcome::of_deletion(&self.patched, self.obstacle.as_ref()),
+            _ => None,
+        };
+        Ok(Executed { page: None, pending })
     }
 
     /// Sends the write, and records what it changes.
@@ -170,15 +185,7 @@ impl Plan {
                 } else {
                     api::write(client, Method::PATCH, &url, &patch).await?
                 };
-                self.fields = if target.is_secret() && !self.is_confidential {
-                    history::changes(
-                        &secret_text::decode(self.current.clone()),
-                        &secret_text::decode(self.patched.clone()),
-                        false,
-                    )
-                } else {
-                    history::changes(&self.current, &self.patched, self.is_confidential)
-                };
+                self.fields = shown_changes(target, &self.current, &self.patched, self.is_confidential);
             }
             Write::Create { collection, object } => {
                 api::write(client, Method::POST, &write_url(collection, is_dry_run), object).await?;
@@ -190,7 +197,7 @@ impl Plan {
                     "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background",
                     "preconditions": {"uid": metadata["uid"]}, "dryRun": is_dry_run.then_some(["All"]),
                 });
-                api::write(client, Method::DELETE, &self.path, &options).await?;
+                self.patched = api::write(client, Method::DELETE, &self.path, &options).await?;
             }
             Write::Recreate(version) => {
                 let target = history::Target {
@@ -207,6 +214,30 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+fn shown_changes(
+    target: &ObjectRef,
+    before: &Value,
+    after: &Value,
+    is_confidential: bool,
+) -> Vec<FieldChange> {
+    let [before, after] = [before, after].map(|state| {
+        let mut state = state.clone();
+        if target.is_secret() && !is_confidential {
+            return secret_text::decode(state);
+        }
+
+        // A Scale leaves out 0.
+        if state["kind"] == "Scale"
+            && state["apiVersion"] == "autoscaling/v1"
+            && state["spec"]["replicas"].is_null()
+        {
+            state["spec"] = json!({"replicas": 0});
+        }
+        state
+    });
+    history::changes(&before, &after, is_confidential)
 }
 
 /// Makes the patch conflict with any write that followed the plan's read.
@@ -258,6 +289,7 @@ impl Planner<'_> {
             current: self.current,
             is_confidential: false,
             debug_container: None,
+            obstacle: None,
         }
     }
 
@@ -332,8 +364,12 @@ impl Planner<'_> {
         let ports = Ports::parse(&text)?;
         forward::find_backend(&self.cluster.session.client, self.target, ports.remote).await?;
 
-        let warnings =
+        let mut warnings =
             vec!["Every user and program on this machine can connect to the port until you stop it.".into()];
+        if self.target.resource.id == "pods" {
+            let advice = "The forward works only while this pod runs. One to its workload or Service survives a rollout.";
+            warnings.push(advice.into());
+        }
         Ok(Plan { warnings, ..self.plan(Write::Forward(ports), "kubectl port-forward", &[text]) })
     }
 
@@ -354,17 +390,17 @@ impl Planner<'_> {
 
     async fn roll_back(self) -> Result<Plan> {
         self.ensure_not_paused()?;
-        let revision =
-            rollback::find_revision(self.cluster, self.target, &self.current, &self.form.input).await?;
-        let write =
-            Write::Patch(json!([{"op": "replace", "path": "/spec/template", "value": revision.template}]));
+        let revisions = rollback::list_revisions(self.cluster, self.target, &self.current).await?;
+        let revision = revisions.iter().find(|revision| self.form.input.parse() == Ok(revision.number));
+        let revision = revision.context("that revision is no longer kept")?;
+
+        let write = Write::Patch(revision.patch(&self.current));
         Ok(self.plan(write, "kubectl rollout undo", &[format!("--to-revision={}", revision.number)]))
     }
 
     async fn drain(self) -> Result<Plan> {
         let evictions = drain::list_evictions(&self.cluster.session.client, &self.target.name).await?;
-        let mut flags =
-            vec!["--ignore-daemonsets".to_owned(), format!("--timeout={}s", drain::TIMEOUT.as_secs())];
+        let mut flags = vec!["--ignore-daemonsets".to_owned()];
 
         let mut warnings = Vec::new();
         let mut warn = |flag: &str, consequence: &'static str, is_affected: fn(&&Eviction) -> bool| {
@@ -391,11 +427,23 @@ impl Planner<'_> {
 
         ensure!(
             original["metadata"]["uid"] == self.current["metadata"]["uid"],
-            "the object was deleted and created again"
+            "the object was deleted and created again; copy your changes, and edit the new one"
         );
         ensure!(edited.get("status").is_none(), "the status cannot be edited here");
-        let operations = patch::rebase(&original, &edited, &self.current)?;
+        let operations = patch::operations(&self.current, &self.rebase(&original, &edited, false)?);
         Ok(self.json_patch(operations, false))
+    }
+
+    /// The current object with the change from `old` to `new`. Fails with [`Conflicts`] until the user has chosen a side.
+    fn rebase(&self, old: &Value, new: &Value, is_confidential: bool) -> Result<Value> {
+        let [mine, theirs] = [Side::Mine, Side::Theirs].map(|winner| merge(old, new, &self.current, winner));
+        match self.form.winner {
+            Some(Side::Theirs) => Ok(theirs),
+            None if mine != theirs => {
+                Err(Conflicts(shown_changes(self.target, &theirs, &mine, is_confidential)).into())
+            }
+            _ => Ok(mine),
+        }
     }
 
     fn patch(self) -> Result<Plan> {
@@ -424,9 +472,11 @@ impl Planner<'_> {
     }
 
     async fn delete(self) -> Plan {
-        let warnings =
-            consequences::of_deletion(&self.cluster.session.client, self.target, &self.current).await;
-        Plan { warnings, ..self.plan(Write::Delete, "kubectl delete", &[]) }
+        let client = &self.cluster.session.client;
+        let obstacle = consequences::obstacle_to_deletion(client, self.target, &self.current).await;
+        let mut warnings = consequences::of_deletion(client, self.target, &self.current).await;
+        warnings.extend(obstacle.clone());
+        Plan { warnings, obstacle, ..self.plan(Write::Delete, "kubectl delete", &[]) }
     }
 
     /// Fails if undoing the change has a hazard, and names the command that does it anyway.
@@ -454,12 +504,21 @@ impl Planner<'_> {
             bail!("this change is no longer in the history");
         };
 
+        let is_confidential = page.is_confidential || self.target.is_secret();
         match (self.form.action, entry.before, entry.after) {
             (Action::Recreate, Some(before), None) => {
                 self.refuse(Hazard::of_recreation(&before), revision)?;
+                let object = history::user_fields(&before);
+                let fields = vec![FieldChange {
+                    path: format!("{} {}", self.target.resource.kind, self.target),
+                    before: None,
+                    after: Some(if is_confidential { history::redact(&object) } else { object }),
+                    is_hidden: is_confidential,
+                }];
+
                 // `--revert=REVISION` would overwrite an object that exists again by the time that it is pasted.
                 let flags = ["--revert".to_owned(), format!("--change={revision}")];
-                Ok(self.plan(Write::Recreate(before), "skiff history", &flags))
+                Ok(Plan { fields, ..self.plan(Write::Recreate(before), "skiff history", &flags) })
             }
             (Action::Revert, Some(before), Some(after)) => {
                 ensure!(
@@ -467,11 +526,10 @@ impl Planner<'_> {
                     "the change was stored in another API version; use `skiff history --revert`"
                 );
                 let [before, after] = [&before, &after].map(history::user_fields);
-                let operations = patch::rebase(&after, &before, &self.current)?;
-                let wanted = history::undo(&before, &after, &self.current)?;
+                let wanted = self.rebase(&after, &before, is_confidential)?;
                 self.refuse(Hazard::of_revert(&self.current, &wanted, Some(&entry.user)), revision)?;
 
-                let is_confidential = page.is_confidential || self.target.is_secret();
+                let operations = patch::operations(&self.current, &wanted);
                 Ok(self.json_patch(operations, is_confidential))
             }
             _ => bail!("this action cannot undo revision {revision}"),

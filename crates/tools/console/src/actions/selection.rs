@@ -5,8 +5,9 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use maud::html;
 use serde::{Deserialize, Serialize};
+use why::{Text, text};
 
-use super::plan::Plan;
+use super::plan::{Executed, Plan};
 use super::{Action, Form, MAX_ATTEMPTS, Reply, dialogs, is_conflict};
 use crate::cluster::Cluster;
 use crate::cluster::discovery::{ObjectRef, Resource};
@@ -15,6 +16,8 @@ use crate::widgets;
 pub const ACTIONS: [Action; 6] =
     [Action::Restart, Action::Suspend, Action::Resume, Action::Cordon, Action::Uncordon, Action::Delete];
 const MAX_OBJECTS: usize = 100;
+/// A message says of so many objects what they wait for.
+const MAX_NAMED_WAITS: usize = 3;
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -72,32 +75,45 @@ pub async fn advance(cluster: &Cluster, resource: &Arc<Resource>, form: &mut For
 
     let total = plans.len();
     let mut failures = Vec::new();
+    let mut waits = Vec::new();
     for (target, plan) in plans {
-        if let Err(error) = execute(cluster, &target, form, plan).await {
-            failures.push(format!("{target}: {error:#}"));
+        match execute(cluster, &target, form, plan).await {
+            Ok(executed) => {
+                waits.extend(executed.pending.map(|pending| text!("{}: {}", target.to_string(), pending)))
+            }
+            Err(error) => failures.push(format!("{target}: {error:#}")),
         }
     }
 
     ensure!(
         failures.is_empty(),
-        "done for {} of {total}, but not for:\n{}",
+        "accepted for {} of {total}, but not for:\n{}",
         total - failures.len(),
         failures.join("\n")
     );
-    Ok(Reply::Done {
-        message: format!("{} {}: done", form.action.label(), widgets::count(total, "object")),
-        page: None,
-    })
+
+    let mut message = format!("{} {}: ", form.action.label(), widgets::count(total, "object"));
+    if waits.is_empty() {
+        message += "done";
+    } else {
+        let named = Text::join(&waits[..waits.len().min(MAX_NAMED_WAITS)], " ").line();
+        let such_as = if waits.len() > MAX_NAMED_WAITS { ", such as" } else { "." };
+        message += &format!("accepted, but not complete for {}{such_as} {named}", waits.len());
+    }
+    if !skipped.is_empty() {
+        message += &format!(" ({} skipped)", skipped.len());
+    }
+    Ok(Reply::Done { message, page: None })
 }
 
 /// Repeats a write that conflicts, as long as its plan stays the confirmed one.
-async fn execute(cluster: &Cluster, target: &ObjectRef, form: &Form, mut plan: Plan) -> Result<()> {
+async fn execute(cluster: &Cluster, target: &ObjectRef, form: &Form, mut plan: Plan) -> Result<Executed> {
     let confirmed = plan.describe();
     let mut attempts = 1;
     loop {
         match plan.execute(cluster, target).await {
             Err(error) if attempts < MAX_ATTEMPTS && is_conflict(&error) => attempts += 1,
-            outcome => return outcome.map(drop),
+            outcome => return outcome,
         }
 
         plan = Plan::prepare(cluster, target, form).await?;

@@ -17,11 +17,10 @@ use why::{Explanation, ObjectQuery};
 
 use super::Cluster;
 use super::discovery::{ObjectRef, Resource};
-use super::entry::{COMPARISON_COST, Health, State};
+use super::health::{SERVING, Verdicts};
 use super::lookups::{Freshness, Loaded};
 use super::watches::Listing;
 use crate::api::Unavailable;
-use crate::containment;
 
 const SERVED_FROM_WATCHES: [&str; 5] =
     ["pods", "events", "replicasets.apps", "deployments.apps", "jobs.batch"];
@@ -33,7 +32,6 @@ const RESPONSE_MAX_AGE: Duration = Duration::from_secs(5);
 /// For a pod's logs and sockets, which cost a request to its node. They are read earlier if the pod changes.
 const POD_EVIDENCE_MAX_AGE: Duration = Duration::from_secs(30);
 
-#[derive(Default)]
 pub struct Problems {
     /// Each cause is in one of these.
     pub found: Vec<Explanation>,
@@ -41,15 +39,16 @@ pub struct Problems {
     pub affected: Vec<Explanation>,
     /// What could not be read.
     pub unseen: Vec<why::Unseen>,
+    pub verdicts: Verdicts,
 }
 
 impl Problems {
     /// Workloads keep their causes, since those of other objects usually lead to one.
-    fn new(all: Vec<Explanation>, unseen: Vec<why::Unseen>) -> Problems {
+    fn new(all: Vec<Explanation>, unseen: Vec<why::Unseen>, verdicts: Verdicts) -> Problems {
         let is_workload = |one: &Explanation| WORKLOAD_KINDS.contains(&one.kind.as_str());
         let mut stated = Vec::from_iter(all.iter().filter(|one| is_workload(one)).cloned());
 
-        let mut problems = Problems { found: Vec::new(), affected: Vec::new(), unseen };
+        let mut problems = Problems { found: Vec::new(), affected: Vec::new(), unseen, verdicts };
         for explanation in all {
             let mut rest = explanation.clone();
             if is_workload(&explanation) {
@@ -63,20 +62,6 @@ impl Problems {
         }
         problems
     }
-
-    pub fn concern(&self, kind: &str, namespace: &str, name: &str) -> bool {
-        containment::spend((self.found.len() + self.affected.len()) * COMPARISON_COST);
-        let mut all = self.found.iter().chain(&self.affected);
-        all.any(|one| one.name == name && one.namespace == namespace && one.kind == kind)
-    }
-
-    /// An object's state, unless that hides a problem which the overview shows.
-    pub fn state_of(&self, kind: &str, namespace: &str, name: &str, own: &State) -> State {
-        if own.health >= Health::Healthy && self.concern(kind, namespace, name) {
-            return State::new(Health::Broken, "Has a problem");
-        }
-        own.clone()
-    }
 }
 
 /// The problems in one namespace, or in all if it is empty.
@@ -89,7 +74,10 @@ pub fn problems(cluster: &Arc<Cluster>, namespace: &str) -> Loaded<Problems> {
         for explanation in &mut found {
             explanation.select_cluster(&source.session.cluster_flags);
         }
-        Ok(Problems::new(found, unseen))
+
+        let verdicts =
+            Verdicts::new(&found, &|id| source.list(id, scope.as_deref().unwrap_or_default()).entries);
+        Ok(Problems::new(found, unseen, verdicts))
     })
 }
 
@@ -106,7 +94,7 @@ pub fn explain(cluster: &Arc<Cluster>, target: &ObjectRef) -> Loaded<Explanation
 }
 
 fn freshness(cluster: &Cluster, namespace: &str) -> Freshness {
-    let watched = SERVED_FROM_WATCHES.iter().chain(&["nodes", "services"]);
+    let watched = SERVED_FROM_WATCHES.iter().chain(&SERVING).chain(&["nodes", "services"]);
     Freshness::seconds(10).or_change_of(watched.map(|id| cluster.list(id, namespace).version).sum())
 }
 

@@ -1,5 +1,7 @@
 //! A watched object: what pages read of all objects is decoded, and the rest is compressed or dropped.
 
+use std::sync::Arc;
+
 use api_machinery::clock;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
@@ -44,6 +46,8 @@ pub fn is_kept_whole(resource: &Resource) -> bool {
 pub enum Health {
     Broken,
     Changing,
+    /// It could not be read, or the rules have not confirmed that it is healthy.
+    Unknown,
     Healthy,
     /// Finished, scaled to zero, or of a kind without a state.
     #[default]
@@ -68,6 +72,7 @@ impl State {
         State { health, text: shorten(text, MAX_CELL_CHARACTERS) }
     }
 
+    /// What the object says of itself. [`health`](super::health) has the last word.
     pub fn of(resource: &Resource, object: &Value) -> State {
         if object["metadata"]["deletionTimestamp"].is_string() {
             return State::new(Health::Changing, "Terminating");
@@ -134,6 +139,10 @@ fn replica_state(object: &Value, ready: &Value, desired: &Value) -> State {
     let health = match ready {
         _ if condition_status(object, "Progressing") == "False" => Health::Broken,
         0 if desired == 0 => Health::Neutral,
+        // Every rollout begins with a ReplicaSet that has no ready pod, which is no fault.
+        0 if object["kind"] == "ReplicaSet" && condition_status(object, "ReplicaFailure") != "True" => {
+            Health::Changing
+        }
         0 => Health::Broken,
         _ if ready < desired || has_surplus => Health::Changing,
         _ => Health::Healthy,
@@ -180,6 +189,9 @@ pub fn pod_state(pod: &Value) -> State {
         "Succeeded" => return State::new(Health::Neutral, "Completed"),
         "Failed" => return State::new(Health::Broken, pod["status"]["reason"].as_str().unwrap_or("Failed")),
         _ if condition_status(pod, "Ready") == "True" => return State::new(Health::Healthy, "Running"),
+        _ if !pod.array_at("/spec/schedulingGates").is_empty() => {
+            return State::new(Health::Changing, "Gated");
+        }
         _ if condition_status(pod, "PodScheduled") == "False" => {
             return State::new(Health::Broken, "Not scheduled");
         }
@@ -224,7 +236,7 @@ impl Compute {
 }
 
 /// Times are Unix seconds.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Entry {
     pub namespace: String,
     pub name: String,
@@ -248,7 +260,7 @@ pub struct Entry {
     pub compute: Compute,
     /// The state of a PVC's local-path volume.
     pub volume: Option<Box<VolumeSummary>>,
-    compressed_json: Box<[u8]>,
+    compressed_json: Arc<[u8]>,
 }
 
 /// What is read of an object that cannot be decoded as a whole.
@@ -327,6 +339,11 @@ impl Entry {
             entry.compressed_json = lz4_flex::block::compress_prepend_size(&json).as_slice().into();
         }
         entry
+    }
+
+    /// Whether it could be decoded.
+    pub fn is_readable(&self) -> bool {
+        !self.uid.is_empty()
     }
 
     /// Whether it could be decoded, and its resource [is kept whole](is_kept_whole).
@@ -409,12 +426,16 @@ fn decode_cell(cell: &RawValue) -> String {
     }
 }
 
-/// A value as text of a limited length.
+/// A value as text of a limited length, which says how much is missing.
 pub fn abbreviate(value: &Value, max_characters: usize) -> String {
-    match value {
-        Value::String(text) => shorten(text, max_characters),
-        Value::Null => String::new(),
-        other => shorten(&other.to_string(), max_characters),
+    let text = match value {
+        Value::String(text) => text,
+        Value::Null => return String::new(),
+        other => &other.to_string(),
+    };
+    match text.chars().count().saturating_sub(max_characters) {
+        0 => text.clone(),
+        omitted => format!("{} ({omitted} more characters in the YAML)", shorten(text, max_characters)),
     }
 }
 

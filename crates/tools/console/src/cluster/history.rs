@@ -4,18 +4,19 @@ use std::sync::Arc;
 
 use api_machinery::clock;
 use api_machinery::value_ext::ValueExt;
-use serde_json::Value;
 use why::hazards::Hazard;
-use why::history::{self, Entry, FieldChange};
+use why::history::{self, Entry};
 
 use super::Cluster;
 use super::discovery::{ObjectRef, Resource};
-use super::entry::{abbreviate, shorten};
+use super::entry::shorten;
 use super::lookups::{Freshness, Loaded};
 use crate::api::Unavailable;
+use crate::difference::Difference;
 
 const MAX_FIELDS: usize = 20;
-const MAX_VALUE_CHARACTERS: usize = 1000;
+const MAX_LINES: usize = 200;
+const MAX_LINE_CHARACTERS: usize = 1000;
 /// For the fields of one history. Those of older changes are only counted.
 const MAX_FIELD_BYTES: usize = 512 << 10;
 
@@ -27,15 +28,33 @@ pub struct Change {
     pub manager: String,
     /// Such as `created`, `updated` or `deleted`.
     pub verb: &'static str,
-    pub fields: Vec<FieldChange>,
+    pub fields: Vec<Difference>,
     pub omitted_fields: usize,
     /// Why undoing it is not offered.
     pub hazard: Option<Hazard>,
 }
 
+impl Change {
+    /// Whether a lowercase word occurs in what the timeline shows of it.
+    pub fn mentions(&self, word: &str) -> bool {
+        let ObjectRef { resource, namespace, name } = &self.target;
+        let heading = [&self.user, &self.manager, &resource.kind, namespace, name].map(String::as_str);
+        let mut texts =
+            heading.into_iter().chain([self.verb]).chain(self.fields.iter().flat_map(Difference::texts));
+        word == self.revision.to_string() || texts.any(|text| text.to_lowercase().contains(word))
+    }
+
+    /// Whether a field or a changed line was left out.
+    pub fn is_abridged(&self) -> bool {
+        self.omitted_fields > 0 || self.fields.iter().any(|field| field.omitted_lines > 0)
+    }
+}
+
 pub struct Changes {
     /// Newest first.
     pub changes: Vec<Change>,
+    /// Whether the server has older ones.
+    pub has_more: bool,
     /// Whether other servers or a damaged file may hold further changes.
     pub may_have_gaps: bool,
     /// Whether changes from before the user's access were left out.
@@ -72,6 +91,7 @@ pub fn read(
             .collect();
         Ok(Some(Changes {
             changes,
+            has_more: page.next.is_some(),
             may_have_gaps: page.is_shared || !page.is_complete,
             hides_changes: page.hides_changes,
         }))
@@ -98,12 +118,14 @@ fn summarize_entry(
     let (verb, fields) = history::transition(entry.before.as_ref(), entry.after.as_ref(), is_hidden)?;
 
     let mut kept = Vec::new();
-    for field in fields.iter().take(MAX_FIELDS).map(shorten_field) {
-        let values = field.before.iter().chain(&field.after);
-        let size = field.path.len() + values.map(|value| value.str_or_empty().len()).sum::<usize>();
-        let Some(remaining) = remaining_bytes.checked_sub(size) else { break };
-        *remaining_bytes = remaining;
-        kept.push(field);
+    for field in fields.iter().take(MAX_FIELDS) {
+        if *remaining_bytes == 0 {
+            break;
+        }
+        let difference = Difference::of(field).abridged(MAX_LINES, MAX_LINE_CHARACTERS);
+        let size = difference.texts().map(|text| text.len() + size_of::<String>()).sum();
+        *remaining_bytes = remaining_bytes.saturating_sub(size);
+        kept.push(difference);
     }
 
     let hazard = match (&entry.before, &entry.after) {
@@ -117,19 +139,9 @@ fn summarize_entry(
         revision: entry.revision,
         time: clock::parse(&entry.time)?.as_second(),
         user: entry.user.clone(),
-        manager: shorten(&entry.manager, MAX_VALUE_CHARACTERS),
+        manager: shorten(&entry.manager, MAX_LINE_CHARACTERS),
         verb,
         omitted_fields: fields.len() - kept.len(),
         fields: kept,
     })
-}
-
-fn shorten_field(field: &FieldChange) -> FieldChange {
-    let shorten_value = |value: &Value| Value::from(abbreviate(value, MAX_VALUE_CHARACTERS));
-    FieldChange {
-        path: shorten(&field.path, MAX_VALUE_CHARACTERS),
-        before: field.before.as_ref().map(shorten_value),
-        after: field.after.as_ref().map(shorten_value),
-        is_hidden: field.is_hidden,
-    }
 }

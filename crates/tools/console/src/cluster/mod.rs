@@ -8,6 +8,7 @@ pub mod diagnosis;
 pub mod discovery;
 pub mod entry;
 pub mod forward;
+pub mod health;
 pub mod history;
 pub mod lookups;
 mod responses;

@@ -1,12 +1,12 @@
 //! A shell in a container. Its screen is kept here, so a page can be left or reloaded.
 
 use std::num::NonZeroU16;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::path::escape;
+use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -56,12 +56,44 @@ struct Message {
     text: String,
 }
 
+/// How a shell has ended.
+pub enum Outcome {
+    /// With this exit code, which after `exit` is that of the last command.
+    Exited(i32),
+    /// The image has no `sh`.
+    Missing(Quoted),
+    Failed(Quoted),
+}
+
+impl Outcome {
+    fn of_status(status: &serde_json::Value) -> Result<Outcome> {
+        let message = status["message"].as_str().unwrap_or("the connection was closed");
+        let exit = status.array_at("/details/causes").iter().find(|cause| cause["reason"] == "ExitCode");
+        match exit.and_then(|cause| cause.str_field("message").parse().ok()) {
+            _ if status["status"] == "Success" => Ok(Outcome::Exited(0)),
+            Some(code) if !reports_missing_program(message) => Ok(Outcome::Exited(code)),
+            _ => bail!("{message}"),
+        }
+    }
+
+    fn of_error(error: anyhow::Error) -> Outcome {
+        let message = format!("{error:#}");
+        let quoted = Quoted::new(&message);
+        if reports_missing_program(&message) { Outcome::Missing(quoted) } else { Outcome::Failed(quoted) }
+    }
+
+    pub fn statement(&self) -> Text {
+        match self {
+            Outcome::Exited(0) => "The shell has ended.".into(),
+            Outcome::Exited(code) => text!("The shell has ended with exit code {}.", code),
+            Outcome::Missing(error) | Outcome::Failed(error) => text!("The shell has ended: {}", error),
+        }
+    }
+}
+
 pub struct Shell {
     pub container: String,
-    /// Why it has ended.
-    pub outcome: OnceLock<Text>,
-    /// Whether it ended because the image has no `sh`.
-    pub is_missing: AtomicBool,
+    pub outcome: OnceLock<Outcome>,
     emulator: Mutex<Emulator>,
     queue: mpsc::Sender<Message>,
     /// Each page that shows the shell has a receiver.
@@ -93,7 +125,6 @@ pub fn create(
     let shell = Arc::new(Shell {
         container: container.to_owned(),
         outcome: OnceLock::new(),
-        is_missing: AtomicBool::new(false),
         emulator: Mutex::new(terminal::new_emulator()),
         queue,
         changes: watch::Sender::new(()),
@@ -110,7 +141,8 @@ pub fn create(
             shell.run(&client, &path, queued).await
         };
         let outcome = containment::run_async(Box::pin(session)).await;
-        shell.record_outcome(outcome.unwrap_or_else(|failure| Err(failure.into())));
+        let outcome = outcome.unwrap_or_else(|failure| Err(failure.into()));
+        shell.outcome.get_or_init(|| outcome.unwrap_or_else(Outcome::of_error));
     };
     (handle, Box::pin(task))
 }
@@ -121,7 +153,7 @@ fn reports_missing_program(message: &str) -> bool {
 }
 
 impl Shell {
-    async fn run(&self, client: &Client, path: &str, queued: mpsc::Receiver<Message>) -> Result<()> {
+    async fn run(&self, client: &Client, path: &str, queued: mpsc::Receiver<Message>) -> Result<Outcome> {
         let streams =
             [(tunnel::ERROR_STREAM, "error"), (STDIN, "stdin"), (STDOUT, "stdout"), (RESIZE, "resize")];
         let streams = streams.map(|(id, name)| (id, ["streamtype", name]));
@@ -131,22 +163,11 @@ impl Shell {
             // The exit status says more than a write that failed because of the exit.
             biased;
             outcome = self.relay_output(receiver) => outcome,
-            outcome = self.relay_input(queued, sender) => outcome,
+            outcome = self.relay_input(queued, sender) => outcome.map(|()| Outcome::Exited(0)),
         }
     }
 
-    fn record_outcome(&self, outcome: Result<()>) {
-        self.outcome.get_or_init(|| match outcome {
-            Ok(()) => "The shell has ended.".into(),
-            Err(error) => {
-                let message = format!("{error:#}");
-                self.is_missing.store(reports_missing_program(&message), Ordering::Relaxed);
-                text!("The shell has ended: {}", Quoted::new(&message))
-            }
-        });
-    }
-
-    async fn relay_output(&self, mut receiver: tunnel::Receiver) -> Result<()> {
+    async fn relay_output(&self, mut receiver: tunnel::Receiver) -> Result<Outcome> {
         let mut drawing_time = Duration::ZERO;
         while let Some(bytes) = receiver.read(STDOUT).await? {
             for part in bytes.chunks(OUTPUT_PART_BYTES) {
@@ -162,12 +183,7 @@ impl Shell {
         }
 
         let status = api::parse(receiver.read_report().await?.as_bytes()).unwrap_or_default();
-        ensure!(
-            status["status"] == "Success",
-            "{}",
-            status["message"].as_str().unwrap_or("the connection was closed")
-        );
-        Ok(())
+        Outcome::of_status(&status)
     }
 
     fn display(&self, bytes: &[u8]) {

@@ -20,7 +20,7 @@ use transport::retry::Backoff;
 
 use super::background::Background;
 use super::discovery::Resource;
-use super::entry::{self, Entry};
+use super::entry::{self, Entry, Health, State};
 use crate::api::{self, Unavailable};
 use crate::containment;
 
@@ -38,6 +38,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 const WATCH_DURATION: Duration = Duration::from_mins(10);
 /// For what the user may not watch, or the server cannot.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// A watch is authorized only when it starts. Before its events are shown, that is checked again at this interval.
+const ACCESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const COSTLY_RETRY_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Clone)]
@@ -75,6 +77,15 @@ impl Listing {
         let position = self.entries.iter().position(|entry| entry.name == name);
         containment::spend(position.unwrap_or(self.entries.len()) * entry::COMPARISON_COST);
         self.entries.get(position?)
+    }
+
+    /// The state of an object that should be in it.
+    pub fn state_of(&self, name: &str) -> State {
+        match self.find(name) {
+            Some(entry) => entry.state.clone(),
+            None if self.is_complete() => State::new(Health::Broken, "Missing"),
+            None => State::new(Health::Unknown, if self.is_forbidden() { "No access" } else { "Unknown" }),
+        }
     }
 
     pub fn is_forbidden(&self) -> bool {
@@ -302,6 +313,9 @@ impl Reflector {
         let mut collection = self.collection.lock();
         if matches!(problem, Unavailable::Refused { code: 401..=404, .. }) {
             collection.finish_list();
+        } else if collection.problem.as_ref().is_some_and(|earlier| earlier.has_code(403)) {
+            // An outage grants no access. Pages go on with the watch of the user's namespace.
+            return;
         }
         collection.problem = Some(problem);
         self.background.notify();
@@ -357,10 +371,16 @@ impl Reflector {
         let mut body = api::open(&self.client, &url, TABLE).await?;
 
         let mut buffer = Vec::new();
+        let mut last_authorized = Instant::now();
         loop {
             let searched = buffer.len();
             if !api::read_more(&mut body, &mut buffer).await? {
                 return Ok(());
+            }
+
+            if last_authorized.elapsed() > ACCESS_CHECK_INTERVAL {
+                self.check_access().await?;
+                last_authorized = Instant::now();
             }
 
             let Some(offset) = buffer[searched..].iter().rposition(|byte| *byte == b'\n') else { continue };
@@ -370,6 +390,19 @@ impl Reflector {
             }
             buffer.drain(..=end);
             self.background.notify();
+        }
+    }
+
+    /// Drops the objects and fails if the user may no longer list them.
+    async fn check_access(&self) -> Result<(), Unavailable> {
+        match api::get_bytes(&self.client, &format!("{}&limit=1", self.url), TABLE).await {
+            Err(refusal @ Unavailable::Refused { code: 401 | 403, .. }) => {
+                self.collection.lock().list_number += 1;
+                self.record_failed_list(refusal.clone());
+                Err(refusal)
+            }
+            // Other failures say nothing about access, and a new list would only add to a busy server's load.
+            _ => Ok(()),
         }
     }
 

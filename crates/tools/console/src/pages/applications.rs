@@ -1,49 +1,38 @@
 //! All workloads with their pods, the least healthy first.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
 use maud::{Markup, html};
 use small_code::{CollectBTree, StableSort};
 
 use super::{Page, map};
-use crate::cluster::diagnosis;
 use crate::cluster::discovery::WORKLOADS;
-use crate::cluster::entry::{Compute, Entry, Health, State, abbreviate, pod_selector};
+use crate::cluster::entry::{Compute, Entry, abbreviate};
 use crate::filter::Filter;
 use crate::view::View;
 use crate::{actions, widgets};
 
 const APPLICATIONS_PER_PAGE: usize = 48;
-const MAX_BROKEN_SERVICES: usize = 20;
 const MAX_IMAGES: usize = 10;
 const MAX_IMAGE_CHARACTERS: usize = 400;
 
 pub fn page(view: &View<'_>) -> Page {
     let filter = Filter::of(view);
-    // The page does not wait for the rules, which read much more.
-    let problems = diagnosis::problems(view.cluster, view.namespace).unwrap_or_default();
-    let mut services = view.list("services", view.namespace).entries;
-    services.retain(|service| problems.concern("Service", &service.namespace, &service.name));
-
     let listings = WORKLOADS.map(|id| view.list(id, view.namespace));
     let mut applications = Vec::new();
     for (id, listing) in WORKLOADS.into_iter().zip(&listings) {
         // A CronJob's Jobs are a part of it.
         let standalone =
             listing.entries.iter().filter(|entry| id != "jobs.batch" || entry.owner_uids.is_empty());
-        let Ok(resource) = view.cluster.resource(id) else { continue };
-        for entry in standalone.filter(|entry| filter.matches(entry)) {
-            let state = problems.state_of(&resource.kind, &entry.namespace, &entry.name, &entry.state);
-            applications.push((id, entry, with_services(entry, state, &services)));
-        }
+        applications.extend(standalone.filter(|entry| filter.matches(entry)).map(|entry| (id, entry)));
     }
-    applications.stable_sort_by_key(|(_, _, state)| state.health);
+    applications.stable_sort_by_key(|(_, entry)| entry.state.health);
     let (shown, pager) = widgets::paginate(view, &applications, APPLICATIONS_PER_PAGE);
 
-    let intermediates =
-        ["replicasets.apps", "jobs.batch"].map(|id| view.list(id, view.namespace).entries).concat();
+    let intermediates = ["replicasets.apps", "jobs.batch"]
+        .map(|id| view.list_unassessed(id, view.namespace).entries)
+        .concat();
     let owners: BTreeMap<&str, &str> = intermediates
         .iter()
         .filter_map(|entry| Some((entry.uid.as_str(), entry.owner_uids.first()?.as_str())))
@@ -60,12 +49,12 @@ pub fn page(view: &View<'_>) -> Page {
 
     let content = html! {
         div.grid {
-            @for (id, entry, state) in shown {
+            @for (id, entry) in shown {
                 @let pods = pods_by_workload.get(entry.uid.as_str()).map_or(&[][..], Vec::as_slice);
-                (widgets::contained(&|| card(view, id, entry, state, pods)))
+                (widgets::contained(&|| card(view, id, entry, pods)))
             }
         }
-        @if let Some(incomplete) = listings.iter().find(|listing| !listing.is_complete()) {
+        @if let Some(incomplete) = listings.iter().chain([&pods]).find(|listing| !listing.is_complete()) {
             (widgets::listing_notice(incomplete))
         } @else if let Some(error) = &filter.error {
             (widgets::error_notice(error))
@@ -81,33 +70,15 @@ pub fn page(view: &View<'_>) -> Page {
     Page::new("Applications", tools, content)
 }
 
-/// An application whose pods are ready is still broken if no request reaches them. `broken` are Services with a problem.
-fn with_services(workload: &Entry, state: State, broken: &[Arc<Entry>]) -> State {
-    let neighbours = broken.iter().filter(|service| service.namespace == workload.namespace);
-    let mut selectors =
-        neighbours.take(MAX_BROKEN_SERVICES).filter_map(|service| pod_selector(&service.object())).peekable();
-    if state.health != Health::Healthy || selectors.peek().is_none() {
-        return state;
-    }
-
-    let object = workload.object();
-    let labels = map::pod_template(&object)["metadata"]["labels"].as_object();
-    if selectors.any(|selector| selector.matches(labels)) {
-        State::new(Health::Broken, "Its Service has a problem")
-    } else {
-        state
-    }
-}
-
-fn card(view: &View<'_>, resource_id: &str, entry: &Entry, state: &State, pods: &[&Entry]) -> Markup {
+fn card(view: &View<'_>, resource_id: &str, entry: &Entry, pods: &[&Entry]) -> Markup {
     let workload = entry.object();
     let containers = map::pod_template(&workload).array_at("/spec/containers");
     let used = pods.iter().filter_map(|pod| view.cluster.usage.current(pod, view.now)).reduce(Compute::plus);
     html! {
-        article.card.application.(state.health) id=(entry.uid) {
+        article.card.application.(entry.state.health) id=(entry.uid) {
             div.line {
                 a.name data-row href=(view.object_link(resource_id, &entry.namespace, &entry.name)) { (entry.name) }
-                span.end { (state) }
+                span.end { (entry.state) }
             }
             p.muted { (workload.str_field("kind")) " in " (entry.namespace) " · " (view.age(entry.created)) }
             @if let Some(used) = used {

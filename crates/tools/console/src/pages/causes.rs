@@ -2,25 +2,21 @@
 
 use maud::{Markup, html};
 use small_code::StableSort;
-use why::{Cause, Command, Origin, Text};
+use why::{Cause, Command, Text};
 
 use crate::actions;
+use crate::cluster::health::Subject;
 use crate::view::View;
 use crate::widgets::{commands, kind_link, remainder, statement};
 
 const MAX_CAUSES: usize = 8;
 const MAX_NAMED_OBJECTS: usize = 3;
 
-/// A link to an object that a cause names as `Kind name` or `Kind namespace/name`.
 fn subject_link(view: &View<'_>, namespace: &str, label: &Text) -> Markup {
-    if label.parts().iter().any(|(origin, _)| *origin != Origin::Own) {
-        return statement(label);
+    match Subject::parse(label, namespace) {
+        Some(Subject { kind, namespace, name }) => kind_link(view, "", &kind, &namespace, &name),
+        None => statement(label),
     }
-
-    let label = label.verbatim();
-    let (kind, name) = label.split_once(' ').unwrap_or(("", &label));
-    let (namespace, name) = name.split_once('/').unwrap_or((namespace, name));
-    kind_link(view, "", kind, namespace, name)
 }
 
 /// Beside a button, the command is folded, so that more problems fit on a screen.

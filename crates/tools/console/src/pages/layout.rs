@@ -126,7 +126,7 @@ fn context_switch(view: &View<'_>) -> Markup {
 }
 
 fn namespace_filter(view: &View<'_>) -> Markup {
-    let namespaces = view.list("namespaces", "");
+    let namespaces = view.list_unassessed("namespaces", "");
     html! {
         @if namespaces.is_forbidden() || namespaces.entries.len() > MAX_NAMESPACE_OPTIONS {
             input #namespace data-parameter="ns" aria-label="Namespace" placeholder="Namespace" maxlength="63" value=(view.namespace);

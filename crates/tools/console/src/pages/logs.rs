@@ -8,9 +8,10 @@ use serde_json::Value;
 use small_code::StableSort;
 
 use super::pod;
+use crate::api::MAX_RESPONSE_BYTES;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{all_containers, container_status, default_container};
-use crate::logs::MAX_SOURCES;
+use crate::logs::{MAX_SOURCES, TAIL_LINES};
 use crate::view::View;
 use crate::widgets::{self, option};
 
@@ -19,7 +20,7 @@ const ALL_CONTAINERS: &str = "*";
 /// The log of a pod, or those of all pods of a workload or a Service.
 pub fn tab(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
     if target.resource.id == "pods" {
-        return viewer(view, target, std::slice::from_ref(object), default_container(object));
+        return viewer(view, target, std::slice::from_ref(object), container_to_show(object));
     }
 
     let mut listing = pod::pods_of(view, target, object);
@@ -28,11 +29,33 @@ pub fn tab(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
 
     html! {
         (widgets::listing_notice(&listing))
-        @if !pods.is_empty() {
-            (viewer(view, target, &pods, ALL_CONTAINERS))
-        } @else if listing.is_complete() {
-            (widgets::empty("No pods", "Their logs appear here when they start."))
-        }
+        @if pods.is_empty() && listing.is_complete() { p.notice.neutral { "It has no pods. Their logs appear here when they start." } }
+        (viewer(view, target, &pods, ALL_CONTAINERS))
+    }
+}
+
+/// Keeps the element of the log, whose lines are all that is left of it.
+pub fn of_deleted(view: &View<'_>, target: &ObjectRef) -> Markup {
+    html! {
+        p.notice { "This " (target.resource.kind) " does not exist. Lines that were loaded stay until you leave the page." }
+        (viewer(view, target, &[], ALL_CONTAINERS))
+    }
+}
+
+/// The init container that the pod waits for, or else the container that kubectl chooses.
+fn container_to_show(pod: &Value) -> &str {
+    let is_passed = |container: &&Value| {
+        let status = container_status(pod, container.str_field("name"));
+        let is_started_sidecar = container["restartPolicy"] == "Always" && status["started"] == true;
+        is_started_sidecar || status["state"]["terminated"]["exitCode"] == 0
+    };
+
+    let main = default_container(pod);
+    let status = container_status(pod, main);
+    let has_run = status["state"]["running"].is_object() || !status.str_field("containerID").is_empty();
+    match pod.array_at("/spec/initContainers").iter().find(|container| !is_passed(container)) {
+        Some(awaited) if !has_run => awaited.str_field("name"),
+        _ => main,
     }
 }
 
@@ -61,12 +84,14 @@ fn viewer(view: &View<'_>, target: &ObjectRef, pods: &[Value], default: &str) ->
     sources.truncate(MAX_SOURCES);
 
     let mode = view.location.get("mode");
-    let search = if view.location.get("whole").is_empty() { "" } else { view.location.get("q") };
+    let whole = view.location.get("whole");
+    let search = if whole.is_empty() { "" } else { view.location.get("q") };
     let source = view
         .endpoint("logs")
         .with("namespace", &target.namespace)
         .with("sources", &sources.join(","))
         .with("mode", mode)
+        .with("whole", whole)
         .with("search", search);
 
     html! {
@@ -88,7 +113,7 @@ fn viewer(view: &View<'_>, target: &ObjectRef, pods: &[Value], default: &str) ->
         }
         @if is_partial { p.notice { "These are the logs of the newest " (MAX_SOURCES) " containers." } }
         div #log role="log" aria-label="Log" aria-live="off" tabindex="0" data-client data-source=(source)
-            data-instance=(instances) data-growing[is_running && mode.is_empty()] {}
+            data-tail=(TAIL_LINES / sources.len().max(1)) data-max-saved=(MAX_RESPONSE_BYTES) data-instance=(instances) data-growing[is_running && mode.is_empty()] {}
     }
 }
 

@@ -11,7 +11,6 @@ use maud::{Markup, html};
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
-use crate::cluster::diagnosis;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{COMPARISON_COST, Entry, Health, State};
 use crate::cluster::watches::Listing;
@@ -80,7 +79,7 @@ pub fn picture(view: &View<'_>, target: &ObjectRef, workload: &Value) -> Markup 
     let root = Vertex {
         column: Column::Workload,
         target: target.clone(),
-        state: State::of(&target.resource, workload),
+        state: view.state_of(target, State::of(&target.resource, workload)),
         detail: String::new(),
     };
     let mut map = Map {
@@ -95,7 +94,7 @@ pub fn picture(view: &View<'_>, target: &ObjectRef, workload: &Value) -> Markup 
     let pods = map.add_pods(workload);
     map.add_services(workload, &pods);
     map.add_ingresses(&target.name);
-    map.mark_problems();
+    map.mark_broken_routes();
     map.render()
 }
 
@@ -124,13 +123,7 @@ impl Map<'_> {
             return None;
         }
 
-        let listing = self.list(resource_id);
-        let state = match listing.find(name) {
-            Some(entry) => entry.state.clone(),
-            None if listing.is_complete() => State::new(Health::Broken, "Missing"),
-            None => State::new(Health::Neutral, if listing.is_forbidden() { "No access" } else { "Unknown" }),
-        };
-
+        let state = self.list(resource_id).state_of(name);
         let target = ObjectRef::new(&self.view.cluster.resource(resource_id).ok()?, self.namespace, name);
         self.vertices.push(Vertex { column, target, state, detail: String::new() });
         Some(self.vertices.len() - 1)
@@ -168,14 +161,9 @@ impl Map<'_> {
 
         let mut owners = Vec::new();
         for revision in revisions.iter().take(MAX_REVISIONS) {
-            let Some(at) = self.add(Column::Revisions, resource_id, &revision.name) else { continue };
-
-            // Every rollout begins with a ReplicaSet that has no ready pod, which is no fault.
-            let owned = pods.entries.iter().filter(|pod| pod.is_owned_by(&revision.uid));
-            if owned.map(|pod| pod.state.health).min() == Some(Health::Changing) {
-                self.vertices[at].state.health = Health::Changing;
-            }
-            self.attach(Self::ROOT, Column::Revisions, resource_id, &revision.name);
+            let Some(at) = self.attach(Self::ROOT, Column::Revisions, resource_id, &revision.name) else {
+                continue;
+            };
 
             let object = revision.object();
             let image = pod_template(&object)["spec"]["containers"][0].str_field("image");
@@ -262,8 +250,8 @@ impl Map<'_> {
             };
 
             let Some(at) = self.add(Column::Services, "services", &entry.name) else { continue };
-            self.edges.push(Edge { from: at, to: Self::ROOT, is_broken: state.health == Health::Broken });
-            self.vertices[at].state = state;
+            self.edges.push(Edge { from: at, to: Self::ROOT, is_broken: false });
+            self.vertices[at].state = self.view.state_of(&self.vertices[at].target, state);
             self.vertices[at].detail = service.str_at("/spec/type").to_owned();
         }
     }
@@ -291,26 +279,19 @@ impl Map<'_> {
                 if let Some(to) = self.attach(from, Column::Services, "services", name)
                     && service.is_some_and(|service| !has_port(&service.object(), &backend["port"]))
                 {
-                    self.vertices[from].state = State::new(Health::Broken, "Wrong port");
+                    let own = State::new(Health::Broken, "Wrong port");
+                    self.vertices[from].state = self.view.state_of(&self.vertices[from].target, own);
                     self.edges.push(Edge { from, to, is_broken: true });
                 }
             }
         }
     }
 
-    /// The map does not wait for the rules, which read much more.
-    fn mark_problems(&mut self) {
-        let Ok(problems) = diagnosis::problems(self.view.cluster, self.namespace) else { return };
-        for (position, vertex) in self.vertices.iter_mut().enumerate() {
-            let ObjectRef { resource, namespace, name } = &vertex.target;
-            let state = problems.state_of(&resource.kind, namespace, name, &vertex.state);
-            if state != vertex.state && vertex.column < Column::Workload {
-                self.edges
-                    .iter_mut()
-                    .filter(|edge| edge.from == position)
-                    .for_each(|edge| edge.is_broken = true);
-            }
-            vertex.state = state;
+    /// Requests do not get past an Ingress or a Service that is broken.
+    fn mark_broken_routes(&mut self) {
+        for edge in &mut self.edges {
+            let from = &self.vertices[edge.from];
+            edge.is_broken |= from.column < Column::Workload && from.state.health == Health::Broken;
         }
     }
 

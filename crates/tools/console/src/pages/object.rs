@@ -7,9 +7,9 @@ use small_code::StableSort;
 
 use super::{Page, causes, details, logs, map, nodes, pod, timeline, volumes};
 use crate::actions::{self, Action};
-use crate::cluster::diagnosis;
 use crate::cluster::discovery::{ObjectRef, WORKLOADS};
 use crate::cluster::entry::{State, abbreviate, seconds};
+use crate::cluster::{diagnosis, health};
 use crate::view::View;
 use crate::widgets::{self, card, contained, fact};
 use crate::yaml;
@@ -56,6 +56,7 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
     let object = view.object(target);
     let content = match (tab, &object) {
         ("Timeline", _) => timeline::of_object(view, target),
+        ("Logs", Err(problem)) if problem.has_code(404) => logs::of_deleted(view, target),
         (_, Err(problem)) if problem.has_code(404) => widgets::empty(
             &format!("This {} does not exist", resource.kind),
             "If it was deleted, its timeline may show by whom.",
@@ -80,7 +81,7 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
         div.heading {
             h1 { (widgets::object_name(&target.name)) }
             @if let Ok(object) = &object {
-                (State::of(resource, object))
+                (state(view, target, object))
                 div #actions .tools { (action_buttons(view, target, object)) }
             }
         }
@@ -93,6 +94,15 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
         (content)
     };
     Page { title: format!("{} {}", resource.kind, target.name), body }
+}
+
+/// The rules look further for one object than for all, and the heading must not contradict what they say below it.
+fn state(view: &View<'_>, target: &ObjectRef, object: &Value) -> State {
+    let state = view.state_of(target, State::of(&target.resource, object));
+    match diagnosis::explain(view.cluster, target) {
+        Ok(explanation) if explanation.has_problem() => health::with_problem(&state),
+        _ => state,
+    }
 }
 
 fn action_buttons(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
@@ -147,6 +157,7 @@ fn details(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
                 @if target.resource.id == "persistentvolumeclaims" { (contained(&|| volumes::cards(view, object))) }
                 (contained(&|| details::cards(view, target, object)))
                 (contained(&|| text_map("Data", &object["data"])))
+                (contained(&|| text_map("Binary data, in base64", &object["binaryData"])))
                 (contained(&|| text_map("Annotations", &object["metadata"]["annotations"])))
             }
         }
@@ -155,7 +166,7 @@ fn details(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
 
 fn about(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
     let metadata = &object["metadata"];
-    let listing = view.list(&target.resource.id, &target.namespace);
+    let listing = view.list_unassessed(&target.resource.id, &target.namespace);
     let cells = listing.find(&target.name).map_or(&[][..], |entry| &entry.cells);
     let list = view.link(&["resources", &target.resource.id]);
 
@@ -223,9 +234,15 @@ fn dependents(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
     });
 
     let mut found = Vec::new();
-    for resource in candidates.take(MAX_OWNED_RESOURCES) {
+    let mut unseen = Vec::new();
+    for (position, resource) in candidates.enumerate() {
+        let listing = (position < MAX_OWNED_RESOURCES).then(|| view.list(&resource.id, &target.namespace));
+        if listing.as_ref().is_none_or(|listing| listing.is_forbidden() || listing.is_truncated) {
+            unseen.push(resource.id.clone());
+        }
+
         let is_pod_of_node = target.resource.id == "nodes" && resource.id == "pods";
-        for entry in view.list(&resource.id, &target.namespace).entries {
+        for entry in listing.unwrap_or_default().entries {
             if entry.is_owned_by(uid) || (is_pod_of_node && entry.refers_to == target.name) {
                 found.push((resource, entry));
             }
@@ -243,6 +260,7 @@ fn dependents(view: &View<'_>, target: &ObjectRef, object: &Value) -> Markup {
             }
         }
         (widgets::remainder(found.len(), MAX_DEPENDENTS))
+        (widgets::unseen_note(&unseen))
     };
     html! { @if !found.is_empty() { (card("Dependents", content)) } }
 }

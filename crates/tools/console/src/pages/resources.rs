@@ -120,7 +120,7 @@ impl Column<'_> {
                 Source::Cpu(usage) => { (usage(view, entry).map_or("–".into(), |used| widgets::format_cores(used.cpu))) }
                 Source::Memory(usage) => { (usage(view, entry).map_or("–".into(), |used| widgets::format_bytes(used.memory))) }
                 Source::Volume(field) => { (volumes::cell(view, entry.volume.as_deref(), field)) }
-                _ if self.name == "Status" && *health < Health::Healthy => { (State::new(*health, text)) }
+                _ if self.name == "Status" && *health <= Health::Changing => { (State::new(*health, text)) }
                 _ if self.name == "Object" && !entry.referred_kind.is_empty() => {
                     (widgets::kind_link(view, "", &entry.referred_kind, &entry.namespace, &entry.refers_to))
                 }
@@ -219,7 +219,9 @@ pub fn table(view: &View<'_>, resource: &Arc<Resource>) -> Page {
     let (shown, pager) = widgets::paginate(view, &rows, ROWS_PER_PAGE);
     let title = resource.title();
     let tools = html! {
-        span #count .muted { @if !filter.is_empty() { (rows.len()) " of " } (widgets::count(listing.entries.len(), "object")) }
+        @if listing.is_complete() || !listing.entries.is_empty() {
+            span #count .muted { @if !filter.is_empty() { (rows.len()) " of " } (widgets::count(listing.entries.len(), "object")) }
+        }
         @if listing.columns.iter().any(|column| column.is_wide) { (widgets::checkbox(view, "wide", "All columns")) }
         (widgets::search_box(view, "Search names, labels, columns"))
         (actions::create_button(view, &resource.id))

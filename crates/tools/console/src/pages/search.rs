@@ -100,16 +100,18 @@ fn search_kind(
     words: &[&str],
     found: &mut Vec<Found>,
 ) -> Result<(), Unavailable> {
-    let mut consider = |namespace: &str, name: &str, state: &State| {
+    let mut consider = |namespace: &str, name: &str, listed: Option<&State>| {
         if words.iter().all(|word| namespace == *word || name.to_lowercase().contains(word)) {
-            found.push(Found { target: ObjectRef::new(resource, namespace, name), state: state.clone() });
+            let target = ObjectRef::new(resource, namespace, name);
+            let state = listed.cloned().unwrap_or_else(|| view.state_of(&target, State::default()));
+            found.push(Found { target, state });
         }
     };
 
     let is_truncated = if is_kept_whole(resource) {
         let listing = view.list(&resource.id, view.namespace);
         for entry in &listing.entries {
-            consider(&entry.namespace, &entry.name, &entry.state);
+            consider(&entry.namespace, &entry.name, Some(&entry.state));
         }
         if let Some(problem) = listing.problem {
             return Err(problem);
@@ -123,7 +125,7 @@ fn search_kind(
         });
         let list = view.track(list)?;
         for item in list.items.iter().flatten() {
-            consider(&item.metadata.namespace, &item.metadata.name, &State::default());
+            consider(&item.metadata.namespace, &item.metadata.name, None);
         }
         !list.metadata.r#continue.is_empty()
     };

@@ -1,10 +1,11 @@
 //! Who changed what and when, beside the events that followed.
 //!
-//! The server keeps a history for each object, so the cluster's is put together from the most recently changed ones.
+//! The server keeps a history for each object, so the cluster's is put together from the most recently written ones.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use api_machinery::shell::ShellCommand;
 use maud::{Markup, html};
 use small_code::StableSort;
 use why::history::{HIDDEN_CHANGES, is_component};
@@ -31,7 +32,9 @@ const COMMON_KINDS: [&str; 9] = [
     "nodes",
     "namespaces",
 ];
-const MAX_OBJECTS: usize = 60;
+/// How many objects' histories are read at first, and how many more at a time.
+const OBJECTS_AT_A_TIME: usize = 60;
+const MAX_OBJECTS: usize = 600;
 const CHANGES_PER_PAGE: usize = 25;
 const EVENTS_PER_CHANGE: usize = 3;
 const MAX_EVENTS_ALONE: usize = 50;
@@ -42,7 +45,7 @@ type History = Loaded<Option<Changes>>;
 
 pub fn page(view: &View<'_>, catalog: &Catalog) -> Page {
     let kind = view.location.get("kind");
-    let histories = recent_histories(view, catalog);
+    let (histories, coverage) = recent_histories(view, catalog);
     let tools = html! {
         @if !kind.is_empty() || !lacks_history(&histories) {
             (widgets::checkbox(view, "controllers", "Include controllers"))
@@ -53,13 +56,12 @@ pub fn page(view: &View<'_>, catalog: &Catalog) -> Page {
                 }
             }
         }
-        (widgets::search_box(view, "Search objects"))
+        (widgets::search_box(view, "Search objects, users, changes"))
     };
 
-    let search = view.search();
-    let mut events = view.list("events", view.namespace);
-    events.entries.retain(|event| event.refers_to.contains(&search));
+    let events = view.list("events", view.namespace);
     let content = html! {
+        (coverage)
         (changes_and_events(view, &histories, &events.entries))
         (widgets::listing_notice(&events))
     };
@@ -71,8 +73,8 @@ fn lacks_history(histories: &[History]) -> bool {
     matches!(histories.first(), Some(Ok(first)) if first.is_none())
 }
 
-fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
-    let search = view.search();
+/// The histories, and a notice if they are not those of all objects.
+fn recent_histories(view: &View<'_>, catalog: &Catalog) -> (Vec<History>, Markup) {
     let resources = catalog.resources.iter().filter(|resource| match view.location.get("kind") {
         "" if !resource.is_namespaced && !view.namespace.is_empty() => false,
         "" => WORKLOADS.iter().chain(&COMMON_KINDS).any(|id| *id == resource.id),
@@ -81,20 +83,28 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
 
     let mut objects = Vec::new();
     let mut collections = Vec::new();
+    let mut is_truncated = false;
     for resource in resources {
-        let listing = view.list(&resource.id, view.namespace);
+        let listing = view.list_unassessed(&resource.id, view.namespace);
         collections.push((resource, listing.entries.len() as u64));
-        let matching = listing.entries.into_iter().filter(|entry| entry.name.contains(&search));
-        objects.extend(matching.map(|entry| (resource, entry)));
+        is_truncated |= listing.is_truncated;
+        objects.extend(listing.entries.into_iter().map(|entry| (resource, entry)));
     }
-    objects.stable_sort_by_key(|(_, entry)| Reverse((entry.changed, entry.version)));
+
+    // A word may also be a user or a part of a change, so it excludes no object.
+    // Unlike the times in `managedFields`, the `resourceVersion` advances with every write.
+    let search = view.search();
+    objects.stable_sort_by_cached_key(|(_, entry)| {
+        Reverse((search.split_whitespace().filter(|word| entry.name.contains(word)).count(), entry.version))
+    });
+    let limit = view.location.get("objects").parse().unwrap_or(0).clamp(OBJECTS_AT_A_TIME, MAX_OBJECTS);
 
     let mut histories = Vec::new();
-    for (resource, entry) in objects.iter().take(MAX_OBJECTS) {
+    for (resource, entry) in objects.iter().take(limit) {
         let path = ObjectRef::new(resource, &entry.namespace, &entry.name).path();
         histories.push(view.track(history::read(view.cluster, resource, path, entry.version)));
         if lacks_history(&histories) {
-            return histories;
+            return (histories, html! {});
         }
     }
 
@@ -102,7 +112,20 @@ fn recent_histories(view: &View<'_>, catalog: &Catalog) -> Vec<History> {
         let path = resource.collection_path(view.namespace);
         histories.push(view.track(history::read(view.cluster, resource, path, count)));
     }
-    histories
+    (histories, coverage(view, limit, objects.len(), is_truncated))
+}
+
+fn coverage(view: &View<'_>, limit: usize, total: usize, is_truncated: bool) -> Markup {
+    let more = view.location.with("objects", &(limit + OBJECTS_AT_A_TIME).to_string());
+    html! {
+        @if total > limit || is_truncated {
+            p #coverage .notice.neutral {
+                "This covers deletions, and " (limit.min(total)) " of " @if is_truncated { "more than " } (total) " objects: "
+                "those written last, or named like the search. To see others, choose a namespace or a kind. "
+                @if limit < total.min(MAX_OBJECTS) { a.button href=(more) { "Read more objects" } }
+            }
+        }
+    }
 }
 
 pub fn of_object(view: &View<'_>, target: &ObjectRef) -> Markup {
@@ -139,7 +162,7 @@ impl<'a> Family<'a> {
             return Family { target, is_workload: false, lookalikes: Vec::new() };
         }
 
-        let workloads = WORKLOADS.iter().flat_map(|id| view.list(id, &target.namespace).entries);
+        let workloads = WORKLOADS.iter().flat_map(|id| view.list_unassessed(id, &target.namespace).entries);
         let lookalikes = workloads
             .filter(|other| other.owner_uids.is_empty() && is_named_after(&other.name, &target.name));
         Family { target, is_workload: true, lookalikes: lookalikes.collect() }
@@ -167,22 +190,26 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     let recorded: Vec<&Changes> =
         histories.iter().flatten().filter_map(|history| history.as_ref().as_ref()).collect();
     let problems: Vec<&Unavailable> = histories.iter().filter_map(|history| history.as_ref().err()).collect();
+    let search = view.search();
     if recorded.is_empty() {
+        let events = Vec::from_iter(
+            events.iter().filter(|event| search.split_whitespace().all(|word| event.mentions(word))),
+        );
         return html! {
             @if problems.len() == histories.len() && !problems.is_empty() {
                 (widgets::unavailable(problems[0]))
             } @else {
                 p.notice.neutral { "This server keeps no history of changes; a Skiff server does. These are the recent events." }
             }
-            @if !events.is_empty() { (widgets::card("Events", widgets::event_list(view, events.iter().collect(), MAX_EVENTS_ALONE))) }
+            @if !events.is_empty() { (widgets::card("Events", widgets::event_list(view, events, MAX_EVENTS_ALONE))) }
         };
     }
 
-    let search = view.search();
     let includes_controllers = !view.location.get("controllers").is_empty();
     let mut changes: Vec<&Change> = recorded.iter().flat_map(|history| &history.changes).collect();
     changes.retain(|change| {
-        (includes_controllers || !is_component(&change.user)) && change.target.name.contains(&search)
+        (includes_controllers || !is_component(&change.user))
+            && search.split_whitespace().all(|word| change.mentions(word))
     });
     changes.stable_sort_by_key(|change| Reverse(change.revision));
     changes.dedup_by_key(|change| change.revision);
@@ -191,13 +218,16 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     let failures = problems.into_iter().filter(|problem| **problem != Unavailable::Loading);
     html! {
         @if recorded.iter().any(|history| history.may_have_gaps) {
-            p.notice.neutral { "Changes may be missing: each server shows only the writes that it served and could record." }
+            p.notice.neutral { "Changes may be missing: not every server's history could be read in full." }
+        }
+        @if recorded.iter().any(|history| history.has_more) {
+            p.notice.neutral { "Only the latest changes of an object are shown. `skiff history` has the older ones." }
         }
         @if recorded.iter().any(|history| history.hides_changes) {
             p.notice.neutral { (HIDDEN_CHANGES) }
         }
         @if shown.is_empty() && !view.is_loading() {
-            (widgets::empty("No recorded changes", "Changes by controllers and nodes are hidden unless you include them."))
+            (widgets::empty(if search.is_empty() { "No recorded changes" } else { "Nothing matches" }, "Changes by controllers and nodes are hidden unless you include them."))
         }
         ol #changes {
             @for change in shown {
@@ -229,7 +259,7 @@ fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[A
     followed.truncate(EVENTS_PER_CHANGE);
     let health = followed.first().map_or(Health::Neutral, |event| event.state.health);
 
-    let exists = || view.list(&target.resource.id, &target.namespace).find(&target.name).is_some();
+    let exists = || view.list_unassessed(&target.resource.id, &target.namespace).find(&target.name).is_some();
     let undo = match change.verb {
         _ if change.hazard.is_some() => None,
         "updated" => Some(Action::Revert),
@@ -253,8 +283,8 @@ fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[A
                     @if !change.manager.is_empty() { " · with " (widgets::object_name(&change.manager)) }
                     " · revision " (change.revision)
                 }
-                (widgets::diff(&change.fields))
-                (widgets::remainder(change.omitted_fields, 0))
+                @for field in &change.fields { (field) }
+                @if change.is_abridged() { (abridgement(view, change)) }
                 @if let Some(hazard) = change.hazard { p.muted { "This cannot be undone here. " (hazard.consequence()) } }
             }
             @if total > 0 {
@@ -265,5 +295,20 @@ fn row(view: &View<'_>, change: &Change, successor: Option<&Change>, events: &[A
                 }
             }
         }
+    }
+}
+
+fn abridgement(view: &View<'_>, change: &Change) -> Markup {
+    let ObjectRef { resource, namespace, name } = &change.target;
+    let command = ShellCommand::new("skiff history")
+        .operand(&format!("{}/{name}", resource.id))
+        .in_namespace(namespace)
+        .option("-o", "json");
+    html! {
+        p.muted {
+            @if change.omitted_fields > 0 { "Not shown: " (widgets::count(change.omitted_fields, "changed field")) ". " }
+            "This prints the whole change:"
+        }
+        (widgets::commands(&[view.cluster.select_in(command)]))
     }
 }

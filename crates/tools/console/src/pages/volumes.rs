@@ -115,6 +115,7 @@ pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
             }
             @for kept in status.kept.iter().take(MAX_ROWS) { (fact("Kept copy", &widgets::object_name(kept))) }
         }
+        (widgets::remainder(status.kept.len(), MAX_ROWS))
     };
 
     let backups = html! {

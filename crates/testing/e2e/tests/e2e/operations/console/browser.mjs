@@ -1,97 +1,21 @@
-// Uses `skiff console` in Chromium. console.rs creates the cluster, and sets SKIFF, SKIFF_CLUSTERS and KUBECONFIG.
+// The console's pages and actions, on three nodes.
 /* global document, innerWidth */
 import assert from 'node:assert/strict';
-import { execFileSync, spawn } from 'node:child_process';
-import { once } from 'node:events';
 import { existsSync, mkdirSync, readFileSync, statSync, writeFileSync } from 'node:fs';
 import http from 'node:http';
-import { createRequire } from 'node:module';
-import { after, afterEach, test } from 'node:test';
+import { test } from 'node:test';
 import { setTimeout as sleep } from 'node:timers/promises';
 
-const require = createRequire(`${process.cwd()}/out/browser/`);
-const { SKIFF, KUBECONFIG } = process.env;
+import {
+  FORECAST, GOOD_IMAGE, KUBECONFIG, assertAccessible, field, image, kubectl, openConsole, openConsoleAs, openPage, see, shell, startConsole, visit,
+} from './harness.mjs';
+
 const WEB = '/resources/deployments.apps/shop/web';
 const ORDERS = '/resources/pods/shop/orders-0';
-const FORECAST = '**/data/forecast';
-const GOOD_IMAGE = 'skiff.local/busybox:1.35';
-
-const shell = (line, input) =>
-  execFileSync('sh', ['-c', `PATH="$PWD/out/bin:$PATH"; ${line}`], { encoding: 'utf8', input }).trim();
-const kubectl = (line, input) => shell(`kubectl -n shop ${line}`, input);
-const field = (object, path) => kubectl(`get ${object} -o 'jsonpath={${path}}'`);
-const image = (workload) => field(workload, '.spec.template.spec.containers[0].image');
 
 kubectl(`apply -f ${import.meta.dirname}/shop.yaml`);
 kubectl('wait --for=condition=Established crd/boats.example.com');
-const browser = await require('playwright-core').chromium.launch({
-  executablePath: '/usr/bin/chromium',
-  args: ['--no-proxy-server', '--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1'],
-});
-const consoles = [];
-const faults = [];
-afterEach(() => assert.deepEqual(faults.splice(0), []));
-const stopConsoles = () => consoles.forEach((child) => child.kill());
-// Hooks do not run if the set-up fails.
-process.on('exit', stopConsoles);
-after(async () => {
-  stopConsoles();
-  await browser.close();
-});
-
-async function startConsole(flags, env = {}) {
-  const child = spawn(SKIFF, ['console', ...flags], { env: { ...process.env, ...env }, stdio: ['ignore', 'pipe', 'inherit'] });
-  consoles.push(child);
-  const [output] = await once(child.stdout, 'data', { signal: AbortSignal.timeout(60_000) });
-  return new URL(/http:\S+/.exec(output)[0]);
-}
-
-async function openPage(link, start = link.href) {
-  const page = await browser.newPage({ baseURL: link.origin, reducedMotion: 'reduce' });
-  page.setDefaultTimeout(60_000);
-  page.on('pageerror', (error) => faults.push(error.message));
-  page.on('console', (message) => message.text().includes('Content Security Policy') && faults.push(message.text()));
-  // Forecasts take seconds of CPU, so only their own scenarios allow them. The others confirm after a failed one.
-  await page.route(FORECAST, (route) => route.abort());
-  await page.goto(start);
-  await see(page, 'h1');
-  return page;
-}
-
-async function see(page, selector, hasText) {
-  try {
-    await page.locator(selector, { hasText }).filter({ visible: true }).first().waitFor();
-  } catch (cause) {
-    throw new Error(`no ${selector} with ${hasText} in:\n${await page.innerText('body')}`, { cause });
-  }
-}
-
-async function visit(page, path) {
-  await page.goto(path);
-  await see(page, 'main[aria-busy=false]');
-}
-
-async function assertAccessible(page) {
-  if (!(await page.evaluate('"axe" in window'))) await page.evaluate(readFileSync(require.resolve('axe-core/axe.min.js'), 'utf8'));
-  const violations = await page.evaluate('axe.run({resultTypes: ["violations"]}).then((result) => result.violations)');
-  assert.deepEqual(violations.map(({ id, nodes }) => `${page.url()}: ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`), []);
-}
-
-const link = await startConsole(['--no-browser']);
-const page = await openPage(link);
-const press = (name, within = '#actions') => page.locator(within).getByRole('button', { name, exact: true }).first().click();
-
-/** Confirms the open dialog, once kubectl has accepted the command that it shows. */
-async function confirm(expectedCommand, manifest) {
-  await see(page, '#dialog .command code', expectedCommand);
-  const command = await page.getAttribute('#dialog [data-copy]', 'data-copy');
-  for (const line of command.split('\n')) {
-    assert.match(line, /--context=/);
-    if (/^kubectl (?!debug|exec|port-forward)/.test(line)) shell(`${line} --dry-run=server`, manifest);
-  }
-  await page.click('#dialog [value=Confirm]');
-  await page.locator('#dialog').waitFor({ state: 'hidden' });
-}
+const { link, page, press, confirm } = await openConsole();
 
 /** Handles the page's requests for forecasts until the end of a test. By default they reach the console. */
 async function routeForecasts(context, handler = (route) => route.continue()) {
@@ -164,6 +88,7 @@ test('a workload is scaled, restarted and rolled back', async () => {
   assert.match(field('deployment/web', '.spec.template.metadata'), /restartedAt/);
   kubectl('rollout status deployment/web --timeout=60s');
   await press('Roll back');
+  await press('Review', '#dialog');
   await confirm('kubectl rollout undo');
   assert.doesNotMatch(field('deployment/web', '.spec.template.metadata'), /restartedAt/);
 });
@@ -265,7 +190,7 @@ test('the editor shows a Secret as text, and asks before it discards an edit', a
   await see(page, '#dialog ins', 'staple');
   assert.equal(await readForecast(), 'Cannot tell: a forecast does not read the keys or values of Secrets');
   await press('Apply', '#dialog');
-  await see(page, '#toast', 'done');
+  await see(page, '#toast', 'keep them until');
   assert.deepEqual(JSON.parse(field('secret/database', '.data')), { phrase: btoa('staple') });
 });
 
@@ -334,9 +259,9 @@ test("a workload's logs are shown together, and saved", async () => {
   kubectl('scale deployment/web --replicas=2');
   kubectl('rollout status deployment/web --timeout=60s');
   await visit(page, `${WEB}?tab=logs&json=on`);
-  // The log starts again until the pods of earlier rollouts are gone.
-  await see(page, '#log');
+  // The lines of earlier rollouts' pods would stay.
   await page.waitForFunction(() => document.getElementById('log').dataset.source.split('%2C').length === 2);
+  await page.reload();
   await page.getByLabel('Timestamps').click();
   await see(page, '#log:has([style*="--ink"])', /^(\d{4}-\S+Z web-\S+\/web (listening|id=12345678901234567891 ?)){4}$/);
   const save = async (button) => {
@@ -501,11 +426,7 @@ test('contexts are switched, and a confirmation holds only for its own', async (
 });
 
 test('a restricted user sees one namespace and no actions, on a phone', async () => {
-  const config = JSON.parse(kubectl('config view --raw --minify -o json'));
-  config.users[0].user = { token: kubectl('create token viewer') };
-  config.contexts[0].context.namespace = 'shop';
-  writeFileSync(`${KUBECONFIG}.viewer`, JSON.stringify(config), { mode: 0o600 });
-  const viewer = await openPage(await startConsole(['--no-browser', '--kubeconfig', `${KUBECONFIG}.viewer`]));
+  const viewer = await openConsoleAs('viewer');
   await viewer.setViewportSize({ width: 375, height: 700 });
   const expected = {
     '/': /problems? (found )?in shop.*You do not have access/s,
@@ -522,7 +443,7 @@ test('a restricted user sees one namespace and no actions, on a phone', async ()
   for (const [path, text] of Object.entries(expected)) {
     await visit(viewer, path);
     await see(viewer, '#main', text);
-    await see(viewer, '#context', config['current-context']);
+    await see(viewer, '#context', kubectl('config current-context'));
     assert.equal(await viewer.locator('[data-action]').count(), 0, path);
     assert.ok(await viewer.evaluate(() => document.documentElement.scrollWidth <= innerWidth), path);
   }
@@ -634,10 +555,13 @@ test('a forecast ends with its dialog, and does not delay the action', async (co
 });
 
 test('a page recovers when the API server restarts', async () => {
-  await visit(page, '/resources/configmaps');
+  const viewer = await openConsoleAs('viewer');
+  for (const tab of [page, viewer]) await visit(tab, '/resources/configmaps');
   shell('"$SKIFF" cluster stop node-1');
-  await see(page, '#outage', 'Disconnected');
-  await see(page, 'tbody', 'settings');
+  for (const tab of [page, viewer]) {
+    await see(tab, '#outage', 'Disconnected');
+    await see(tab, 'tbody', 'settings');
+  }
   shell('"$SKIFF" cluster start node-1');
   await see(page, '.top', 'Live');
   kubectl('create configmap afterwards');

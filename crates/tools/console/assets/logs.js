@@ -5,6 +5,8 @@ import { byId, describe, readLines, request, styled, toast, waitToRetry } from '
 
 const MAX_LINES = 5000;
 const MAX_CHARACTERS = 4 << 20;
+/** A runtime stores a long line in parts, each of which counts towards `tailLines`. None is shorter than this. */
+const MIN_PART_CHARACTERS = 4096;
 const SOURCE_COLOURS = 6;
 
 /** @typedef {import('./common.js').Run} Run */
@@ -126,14 +128,15 @@ function newLineFilter(log) {
   const counts = new Map();
 
   return (/** @type {Line} */ line) => {
-    const count = (counts.get(line.source) ?? 0) + 1;
+    const before = counts.get(line.source) ?? 0;
+    const count = before + 1 + Math.floor(plainText(line.runs).length / MIN_PART_CHARACTERS);
     counts.set(line.source, count);
     const last = known.get(line.source);
     if (last && (line.time < last.time || (line.time === last.time && last.count-- > 0))) return false;
     known.delete(line.source);
 
-    if (!options.isWhole && last && count === 1) line.isResumed = true;
-    if (!options.isWhole && count === Number(log.dataset.tail)) loaded.hasEarlier = true;
+    if (!options.isWhole && last && before === 0) line.isResumed = true;
+    if (!options.isWhole && count >= Number(log.dataset.tail)) loaded.hasEarlier = true;
     const latest = loaded.latest.get(line.source);
     loaded.latest.set(line.source, { time: line.time, count: latest?.time === line.time ? latest.count + 1 : 1 });
     return true;

@@ -55,8 +55,10 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// Whether the server has older ones.
     pub has_more: bool,
-    /// Whether other servers or a damaged file may hold further changes.
-    pub may_have_gaps: bool,
+    /// Whether a damaged file may hold further changes.
+    pub is_damaged: bool,
+    /// The servers whose changes are missing, each with the reason.
+    pub missing_servers: Vec<String>,
     /// Whether changes from before the user's access were left out.
     pub hides_changes: bool,
 }
@@ -92,7 +94,8 @@ pub fn read(
         Ok(Some(Changes {
             changes,
             has_more: page.next.is_some(),
-            may_have_gaps: page.is_shared || !page.is_complete,
+            is_damaged: !page.is_complete,
+            missing_servers: page.missing.into_iter().map(|server| server.description).collect(),
             hides_changes: page.hides_changes,
         }))
     })

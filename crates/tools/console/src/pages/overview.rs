@@ -84,7 +84,8 @@ fn no_problems(view: &View<'_>, scope: &str, problems: &Problems) -> Markup {
             unsettled.push(html! {
                 li.line {
                     a data-row href=(view.link(&["resources", id])) { (widgets::count(entries.len(), noun)) }
-                    "such as " a href=(view.object_link(id, &first.namespace, &first.name)) { (first.name) } (first.state)
+                    @if entries.len() > 1 { "such as " }
+                    a href=(view.object_link(id, &first.namespace, &first.name)) { (first.name) } (first.state)
                 }
             });
         }

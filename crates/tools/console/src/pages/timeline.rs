@@ -217,15 +217,7 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
     let (shown, pager) = widgets::paginate(view, &changes, CHANGES_PER_PAGE);
     let failures = problems.into_iter().filter(|problem| **problem != Unavailable::Loading);
     html! {
-        @if recorded.iter().any(|history| history.may_have_gaps) {
-            p.notice.neutral { "Changes may be missing: not every server's history could be read in full." }
-        }
-        @if recorded.iter().any(|history| history.has_more) {
-            p.notice.neutral { "Only the latest changes of an object are shown. `skiff history` has the older ones." }
-        }
-        @if recorded.iter().any(|history| history.hides_changes) {
-            p.notice.neutral { (HIDDEN_CHANGES) }
-        }
+        (gaps(&recorded))
         @if shown.is_empty() && !view.is_loading() {
             (widgets::empty(if search.is_empty() { "No recorded changes" } else { "Nothing matches" }, "Changes by controllers and nodes are hidden unless you include them."))
         }
@@ -237,6 +229,24 @@ fn changes_and_events(view: &View<'_>, histories: &[History], events: &[Arc<Entr
         }
         (pager)
         (widgets::unseen_note(&failures.collect::<Vec<_>>()))
+    }
+}
+
+/// Says what the histories lack.
+fn gaps(histories: &[&Changes]) -> Markup {
+    let mut servers = Vec::from_iter(histories.iter().flat_map(|history| &history.missing_servers));
+    servers.stable_sort();
+    servers.dedup();
+
+    html! {
+        @for server in servers { p.notice { "Changes are missing that were made through " (server) "." } }
+        @if histories.iter().any(|history| history.is_damaged) {
+            p.notice { "Changes may be missing: a part of the history is damaged or could not be written." }
+        }
+        @if histories.iter().any(|history| history.has_more) {
+            p.notice.neutral { "Only the latest changes of an object are shown. `skiff history` has the older ones." }
+        }
+        @if histories.iter().any(|history| history.hides_changes) { p.notice.neutral { (HIDDEN_CHANGES) } }
     }
 }
 

@@ -12,7 +12,7 @@ import {
 const BAD_IMAGE = 'skiff.local/busybox:typo';
 
 const create = (...items) => kubectl('create -f -', JSON.stringify({ apiVersion: 'v1', kind: 'List', items }));
-const patch = (object, change) => kubectl(`patch ${object} --type=merge --patch-file=/dev/stdin`, JSON.stringify(change));
+const patch = (object, change) => kubectl(`patch ${object} --type=merge --patch "$(cat)"`, JSON.stringify(change));
 const core = (kind, name, fields) => ({ apiVersion: 'v1', kind, metadata: { name }, ...fields });
 const container = (script, fields) => ({ name: 'main', image: GOOD_IMAGE, imagePullPolicy: 'Never', command: ['sh', '-c', script], ...fields });
 const podSpec = (script = 'exec sleep 3600', fields = {}) => ({ terminationGracePeriodSeconds: 1, containers: [container(script, fields)] });
@@ -262,6 +262,16 @@ describe('there is a way forward', () => {
     kubectl('delete service front');
   });
 
+  test('a revert of a field that has changed again offers the same choice', async () => {
+    for (const size of ['small', 'medium', 'large']) patch('configmap/filler-101', { data: { size } });
+    await visit(page, '/resources/configmaps/shop/filler-101?tab=timeline');
+    await press('Revert', '.change:has(ins:text("medium"))');
+    await see(page, '#dialog .diff', 'data.sizelargesmall');
+    await press('Use mine', '#dialog');
+    await confirm('kubectl patch');
+    assert.equal(field('configmap/filler-101', '.data.size'), 'small');
+  });
+
   test('a rollback has a choice of revisions, and restores their change causes as kubectl does', async () => {
     const cause = () => field('deployment/web', '.metadata.annotations.kubernetes\\.io/change-cause');
     const release = (tag, text) => {
@@ -363,6 +373,11 @@ describe('there is a way forward', () => {
     await assertAccessible(page);
     await press('Stop draining', '#dialog');
     await page.locator('#dialog').waitFor({ state: 'hidden' });
+
+    await drain();
+    await press('Stop and uncordon', '#dialog');
+    await confirm('kubectl uncordon');
+    assert.equal(field('node/node-1', '.spec.unschedulable'), '');
 
     await drain();
     kubectl('delete pdb keep-web');

@@ -120,6 +120,12 @@ async fn wait_for_permission(api: &Api<ConfigMap>) {
 mod tests {
     use std::path::Path;
 
+    use api_machinery::clock::Clock;
+    use api_machinery::entropy::Entropy;
+    use kube::client::Body;
+    use serde_json::json;
+    use tokio::sync::mpsc;
+
     use super::*;
 
     #[test]
@@ -128,17 +134,6 @@ mod tests {
         let settings: Settings = SavedFile::new(Some(&fixtures), FILE).load().expect("format 1");
         assert!(settings[KUBE_DNS]["stubDomains"].contains("corp.example"));
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use api_machinery::clock::Clock;
-    use api_machinery::entropy::Entropy;
-    use kube::client::Body;
-    use serde_json::json;
-    use tokio::sync::mpsc;
-
-    use super::*;
 
     /// An API whose `coredns-custom` never changes and has an invalid entry. It signals each write of an event.
     fn api(events: mpsc::UnboundedSender<()>) -> kube::Client {

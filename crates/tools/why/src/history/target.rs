@@ -70,9 +70,7 @@ pub struct Page {
     pub is_complete: bool,
     /// Whether the resource is encrypted, so that its values should be hidden.
     pub is_confidential: bool,
-    /// Whether other servers write too, whose changes are missing.
-    pub is_shared: bool,
-    /// Those servers.
+    /// The servers whose changes are missing.
     pub missing: Vec<MissingServer>,
     /// Whether changes from before the user's access were left out.
     pub hides_changes: bool,
@@ -96,7 +94,6 @@ pub async fn read_page(client: &Client, path: &str, above: u64, below: u64) -> R
         next: next.filter(|next| *next < below),
         is_complete: page["complete"] == true,
         is_confidential: page["confidential"] != false,
-        is_shared: page["shared"] == true,
         missing: missing_servers(&page),
         hides_changes: page["hidden"] == true,
     }))

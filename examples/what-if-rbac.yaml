@@ -31,7 +31,6 @@ rules:
       - apiextensions.k8s.io
       - apiregistration.k8s.io
       - apps
-      - argoproj.io
       - autoscaling
       - batch
       - certificates.k8s.io
@@ -39,8 +38,6 @@ rules:
       - discovery.k8s.io
       - flowcontrol.apiserver.k8s.io
       - gateway.networking.k8s.io
-      - helm.toolkit.fluxcd.io
-      - kustomize.toolkit.fluxcd.io
       - metrics.k8s.io
       - networking.k8s.io
       - node.k8s.io
@@ -50,6 +47,11 @@ rules:
       - scheduling.k8s.io
       - storage.k8s.io
       - storagemigration.k8s.io
+  # The settings of Argo CD and Flux. Like ConfigMaps and pods, they show any password that is written into their values or variables.
+  # Without these rules, the verdict for what they deploy is "Cannot tell".
+  - {apiGroups: [argoproj.io], verbs: [list], resources: [applications, appprojects]}
+  - {apiGroups: [helm.toolkit.fluxcd.io], verbs: [list], resources: [helmreleases]}
+  - {apiGroups: [kustomize.toolkit.fluxcd.io], verbs: [list], resources: [kustomizations]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

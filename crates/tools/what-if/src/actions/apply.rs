@@ -275,6 +275,15 @@ impl<'a> Write<'a> {
                 subject
             ));
         }
+        if *method == WriteMethod::Merge
+            && let Some(field) = method::edited_field(manifest, &self.existing)
+        {
+            log.unknowns.push(text!(
+                "Helm 3 resets {} of {}, which was set with kubectl, if the previous manifest had it.",
+                field,
+                subject
+            ));
+        }
         if let WriteMethod::AsManager { name, is_forced: false } = method
             && let Some(rival) = method::rival_for_ca_bundle(manifest, &self.existing, name)
         {

@@ -42,6 +42,7 @@ impl Helm<'_> {
             self.check(object).await?;
         }
         self.check_names();
+        self.describe_secrets();
         for object in &release.dropped {
             self.check_previous_version(object);
         }
@@ -152,8 +153,12 @@ impl Helm<'_> {
         if subject.kind == "Secret"
             && (!labels.namespaces.contains(&subject.namespace) || labels.of_helm.contains(&subject))
         {
-            log.assumptions
-                .push("The chart's Secrets belong to the release, and no other program edits them.".into());
+            if !release.is_upgrade && release.is_from_helm {
+                log.unknowns.push(text!(
+                    "{} exists already, and Helm refuses it if it is not of this release.",
+                    subject
+                ));
+            }
             return;
         }
 
@@ -195,6 +200,25 @@ impl Helm<'_> {
                 Subject::of(live),
                 version
             ));
+        }
+    }
+
+    /// The annotations and the managers of a Secret are not read.
+    fn describe_secrets(&mut self) {
+        let release = self.release;
+        let log = &mut *self.steps.log;
+        if release.objects.iter().any(|object| meta::kind(object) == "Secret") {
+            log.assumptions
+                .push("The chart's Secrets belong to the release, and nobody else has edited them.".into());
+        }
+
+        if matches!(release.method, WriteMethod::AsManager { is_forced: false, .. }) {
+            for secret in &release.filled_secrets {
+                log.unknowns.push(text!(
+                    "Helm 4 may conflict with whoever fills {}, unless it has --force-conflicts.",
+                    secret
+                ));
+            }
         }
     }
 

@@ -97,7 +97,8 @@ async fn build_report(
             let is_chart = !plain && files.kustomize.is_none() && manifests.are_rendered_by_helm();
             let live = &cluster.state.objects;
             let is_gitops = deployer.is_some()
-                || manifests.previous.is_some()
+                || (manifests.previous.is_some()
+                    && !(is_chart && manifests.are_only_of_helm(&namespace, live)))
                 || (!plain && has_gitops_marks(&manifests, is_chart, &namespace, live));
 
             if release.is_some() || (is_chart && !is_gitops) {

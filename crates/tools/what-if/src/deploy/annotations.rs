@@ -86,6 +86,7 @@ pub const ARGO_OPTIONS: &[&str] = &[
     "ServerSideApply=false",
     "ServerSideApply=true",
     "SkipDryRunOnMissingResource=true",
+    "SkipHealthCheck=true",
     "Validate=false",
     "Validate=true",
 ];

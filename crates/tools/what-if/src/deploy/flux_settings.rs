@@ -8,6 +8,7 @@ use import::copy::Objects;
 use serde_json::Value;
 use why::{Text, text};
 
+use super::permission::first_of_its_kind;
 use crate::finding::Subject;
 use crate::objects::fields;
 use crate::pods::condition;
@@ -17,6 +18,38 @@ pub fn owner_of(object: &Value, prefix: &str, resource: &str, live: &Objects) ->
     let [namespace, name] = ["namespace", "name"]
         .map(|field| meta::label(object, &format!("{prefix}{field}")).unwrap_or_default());
     live.get(resource, namespace, name).unwrap_or_default()
+}
+
+/// Says so if the object's labels name an owner that the copy lacks. Its settings could change every step.
+pub fn unread_owner(object: &Value, prefix: &str, resource: &str, live: &Objects) -> Option<Text> {
+    let name = meta::label(object, &format!("{prefix}name"))?;
+    let namespace = meta::label(object, &format!("{prefix}namespace"))?;
+    if live.contains(resource, namespace, name) {
+        return None;
+    }
+    Some(text!(
+        "Flux's settings are in {}/{} of {}, which is not in this cluster, or you may not list it.",
+        namespace,
+        name,
+        resource
+    ))
+}
+
+/// Flux writes as the owner's ServiceAccount if it has one, which is how tenants are confined.
+pub fn account_doubt<'a>(
+    owner: &Value,
+    objects: &[Value],
+    today: impl IntoIterator<Item = &'a Value>,
+    namespace: &str,
+    live: &Objects,
+) -> Option<Text> {
+    let account = owner["spec"]["serviceAccountName"].as_str().filter(|name| !name.is_empty())?;
+    let object = first_of_its_kind(objects, today, namespace, live)?;
+    Some(text!(
+        "Flux writes as the ServiceAccount {}, which may not be permitted to create {}.",
+        account,
+        Subject::of(object)
+    ))
 }
 
 /// The settings in one section of the owner that are in use, and not among the known ones.

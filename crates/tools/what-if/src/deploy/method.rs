@@ -67,6 +67,40 @@ fn named_item<'a>(list: &'a Value, name: &str) -> &'a Value {
     list.array_or_empty().iter().find(|item| item["name"] == name).unwrap_or(&Value::Null)
 }
 
+/// A field that was edited by hand, and that the manifest lacks. The copy keeps it, but a three-way merge removes it if the
+/// previous manifest had it, which only Helm's Secret tells.
+pub fn edited_field(manifest: &Value, existing: &Value) -> Option<String> {
+    const EDITORS: [&str; 4] = ["kubectl", "kubectl-edit", "kubectl-patch", "kubectl-set"];
+
+    let mut edits = existing.array_at("/metadata/managedFields").iter().filter(|entry| {
+        EDITORS.contains(&entry.str_field("manager"))
+            && entry["operation"] == "Update"
+            && entry["subresource"] != "status"
+    });
+    edits.find_map(|entry| find_absent(&entry["fieldsV1"], manifest))
+}
+
+/// The path of the first managed field that the manifest lacks, apart from labels and annotations.
+fn find_absent(managed: &Value, manifest: &Value) -> Option<String> {
+    fields(managed).find_map(|(key, children)| {
+        let (step, value) = match key.split_once(':')? {
+            ("f", "metadata") => return None,
+            ("f", name) => (format!(".{name}"), &manifest[name]),
+            ("k", keys) => {
+                // The manifest may leave a key to its default, such as a port's protocol.
+                let keys: Value = untrusted_json::from_str(keys).ok()?;
+                let has_keys = |item: &&Value| {
+                    fields(&keys).all(|(name, key)| item[name].is_null() || item[name] == *key)
+                };
+                let item = manifest.array_or_empty().iter().find(has_keys);
+                (format!("[{}]", keys.str_field("name")), item.unwrap_or(&Value::Null))
+            }
+            _ => return None,
+        };
+        if value.is_null() { Some(step) } else { Some(step + &find_absent(children, value)?) }
+    })
+}
+
 /// Another manager of a CA bundle that the manifest sets. The copy has no such bundles, so it shows no conflict on them.
 pub fn rival_for_ca_bundle<'a>(manifest: &Value, existing: &'a Value, manager: &str) -> Option<&'a str> {
     let bundles = ["/spec/caBundle", "/spec/conversion/webhook/clientConfig/caBundle"];

@@ -4,3 +4,4 @@ pub mod annotations;
 pub mod flux_settings;
 pub mod health;
 pub mod method;
+pub mod permission;

@@ -9,11 +9,15 @@ use serde_json::{Value, json};
 use why::{Text, text};
 
 use crate::deploy::annotations::ARGO_OPTIONS;
+use crate::deploy::method::LAST_APPLIED;
 use crate::finding::Subject;
 use crate::objects::{fields, group_of, is_custom_resource, locate};
 
 pub const TRACKING_ID: &str = "argocd.argoproj.io/tracking-id";
 pub const MANAGER: &str = "argocd-controller";
+pub const APPLICATIONS: &str = "applications.argoproj.io";
+pub const OPTIONS: &str = "argocd.argoproj.io/sync-options";
+const INSTANCE: &str = "argocd.argoproj.io/instance";
 
 /// The Applications that have a commit's objects today.
 pub struct Applications {
@@ -25,11 +29,10 @@ pub struct Applications {
 impl Applications {
     pub fn find(existing: &[Value], dropped: &[Value], live: &Objects) -> Applications {
         let names = BTreeSet::from_iter(existing.iter().chain(dropped).filter_map(tracked_by));
-        let mut found = Vec::from_iter(live.list("applications.argoproj.io"));
+        let mut found = Vec::from_iter(live.list(APPLICATIONS));
         found.retain(|application| names.iter().any(|name| is_named(application, name)));
 
-        let is_server_side = existing.iter().any(has_server_side_apply_without_option);
-        let options: &[&str] = if is_server_side { &["ServerSideApply=true"] } else { &[] };
+        let options = Vec::from_iter(infer_option(existing));
         Applications { found, inferred: json!({"spec": {"syncPolicy": {"syncOptions": options}}}) }
     }
 
@@ -77,8 +80,7 @@ fn options_of(application: &Value) -> &[Value] {
 fn tracked_by(object: &Value) -> Option<&str> {
     match meta::annotation(object, TRACKING_ID) {
         Some(id) => id.split(':').next(),
-        None => meta::label(object, "argocd.argoproj.io/instance")
-            .or(meta::label(object, "app.kubernetes.io/instance")),
+        None => meta::label(object, INSTANCE).or(meta::label(object, "app.kubernetes.io/instance")),
     }
 }
 
@@ -88,17 +90,41 @@ fn is_named(application: &Value, name: &str) -> bool {
     name.split_once('_').map_or(name == own.1, |qualified| qualified == own)
 }
 
-fn has_server_side_apply_without_option(object: &Value) -> bool {
-    let options = meta::annotation(object, "argocd.argoproj.io/sync-options").unwrap_or_default();
-    let mut entries = object.array_at("/metadata/managedFields").iter();
-    !options.contains("ServerSideApply")
-        && entries.any(|entry| entry["manager"] == MANAGER && entry["operation"] == "Apply")
+/// Whether Argo CD has a live object. Most charts set the label that Argo CD 2 tracks, so that shows nothing.
+pub fn is_tracked(object: &Value) -> bool {
+    meta::annotation(object, TRACKING_ID).or(meta::label(object, INSTANCE)).is_some()
+        || object.array_at("/metadata/managedFields").iter().any(|entry| entry["manager"] == MANAGER)
+}
+
+/// The Application's way to write, from its traces on the live objects that have no such option themselves.
+fn infer_option(existing: &[Value]) -> Option<&'static str> {
+    let has_write = |object: &Value, operation: &str| {
+        let options = meta::annotation(object, OPTIONS).unwrap_or_default();
+        let mut entries = object.array_at("/metadata/managedFields").iter();
+        !options.contains("ServerSideApply")
+            && !options.contains("Replace")
+            && entries.any(|entry| {
+                entry.str_field("manager").starts_with("argocd-") && entry["operation"] == operation
+            })
+    };
+
+    if existing.iter().any(|object| has_write(object, "Apply")) {
+        return Some("ServerSideApply=true");
+    }
+    // A client-side apply leaves its annotation, and a replacement removes it.
+    let is_replaced = existing.iter().any(|object| has_write(object, "Update"))
+        && existing.iter().all(|object| meta::annotation(object, LAST_APPLIED).is_none());
+    is_replaced.then_some("Replace=true")
+}
+
+pub fn project_of(application: &Value, live: &Objects) -> Option<Value> {
+    let name = application["spec"]["project"].as_str()?;
+    live.list("appprojects.argoproj.io").find(|project| meta::name(project) == name)
 }
 
 /// Says so unless the project plainly permits a new object. A global project or a more complex pattern may still permit it.
 pub fn project_doubt(application: &Value, object: &Value, namespace: &str, live: &Objects) -> Option<Text> {
-    let name = application["spec"]["project"].as_str()?;
-    let project = live.list("appprojects.argoproj.io").find(|project| meta::name(project) == name)?;
+    let project = project_of(application, live)?;
     let spec = &project["spec"];
     let is_listed = |list: &str| {
         spec.array_field(list).iter().any(|entry| {

@@ -9,19 +9,24 @@ use serde_json::{Value, json};
 use small_code::StableSort;
 use why::text;
 
-use super::application::{self, Applications, TRACKING_ID, has_option};
+use super::application::{self, APPLICATIONS, Applications, OPTIONS, TRACKING_ID, has_option};
 use super::{ARGO_HOOK, Operation, Phase, Sync, Task, is_hook};
 use crate::deploy::annotations::{ARGO, HELM, has_entry};
 use crate::deploy::health::Rules;
 use crate::deploy::method::WriteMethod;
+use crate::deploy::permission::first_of_its_kind;
 use crate::finding::Subject;
-use crate::objects::{defines, find};
+use crate::objects::{CRDS, defines, find};
 use crate::release;
 
-const OPTIONS: &str = "argocd.argoproj.io/sync-options";
-
 /// `dropped` are the live objects that the commit no longer has.
-pub fn plan(sync: &mut Sync, objects: Vec<Value>, dropped: Vec<Value>, live: &Objects) {
+pub fn plan(
+    sync: &mut Sync,
+    objects: Vec<Value>,
+    dropped: Vec<Value>,
+    live: &Objects,
+    has_read: &dyn Fn(&str, &str) -> bool,
+) {
     let existing =
         Vec::from_iter(objects.iter().map(|object| find(live, object, &sync.namespace).unwrap_or_default()));
     let applications = Applications::find(&existing, &dropped, live);
@@ -31,10 +36,10 @@ pub fn plan(sync: &mut Sync, objects: Vec<Value>, dropped: Vec<Value>, live: &Ob
     }
 
     let main = applications.of(&Value::Null);
-    if meta::name(main).is_empty() {
-        sync.assumptions
-            .push("No Application was found, so its options and project are the defaults.".into());
-    }
+    let today = Vec::from_iter(existing.iter().chain(&dropped));
+    // Without the CRDs, the copy does not try to list Applications.
+    let may_list = has_read(CRDS, "") && has_read(APPLICATIONS, "");
+    describe_unread_settings(sync, main, may_list, &objects, &today, live);
     if !has_option(main, "PrunePropagationPolicy=background") {
         sync.propagation = "Foreground";
     }
@@ -53,6 +58,39 @@ pub fn plan(sync: &mut Sync, objects: Vec<Value>, dropped: Vec<Value>, live: &Ob
     advance_containers(sync);
     sync.tasks.stable_sort_by_key(|task| task.wave);
     plan_waits(sync, has_failure_hook, live);
+}
+
+/// One Argo CD often deploys to many clusters. Only today's objects then tell about the Application and its project.
+fn describe_unread_settings(
+    sync: &mut Sync,
+    application: &Value,
+    may_list: bool,
+    objects: &[Value],
+    today: &[&Value],
+    live: &Objects,
+) {
+    if meta::name(application).is_empty() {
+        if !today.iter().copied().any(application::is_tracked) {
+            sync.assumptions.push(
+                "No Application has these objects, so the options and the project are the defaults.".into(),
+            );
+            return;
+        }
+        if !may_list {
+            sync.unknowns.push("Argo CD's options are in an Application, and you may not list applications.argoproj.io or the CRDs.".into());
+            return;
+        }
+        sync.assumptions.push(
+            "The Application is in another cluster, and has only the options that its objects show.".into(),
+        );
+    }
+
+    if application::project_of(application, live).is_none()
+        && let Some(object) = first_of_its_kind(objects, today.iter().copied(), &sync.namespace, live)
+    {
+        sync.unknowns
+            .push(text!("Argo CD's project could not be read, and may not permit {}.", Subject::of(object)));
+    }
 }
 
 fn add_prunes(sync: &mut Sync, dropped: Vec<Value>, applications: &Applications) {
@@ -200,7 +238,15 @@ fn plan_waits(sync: &mut Sync, has_failure_hook: bool, live: &Objects) {
     let custom_checks = application::custom_health_checks(live);
 
     for task in &mut sync.tasks {
-        task.is_awaited = task.wave != last_wave || awaits_last_wave || task.operation == Operation::Hook;
+        task.is_awaited = match task.operation {
+            Operation::Hook => true,
+            Operation::Apply | Operation::Force | Operation::Recreate
+                if has_entry(&task.object, OPTIONS, "SkipHealthCheck=true") =>
+            {
+                false
+            }
+            _ => task.wave != last_wave || awaits_last_wave,
+        };
         if !task.is_awaited || task.operation == Operation::Prune {
             continue;
         }

@@ -12,7 +12,9 @@ use why::text;
 
 use super::{Operation, Phase, Sync, Task};
 use crate::deploy::annotations::FLUX;
-use crate::deploy::flux_settings::{owner_of, parse_duration, unknown_settings, unready_dependency};
+use crate::deploy::flux_settings::{
+    account_doubt, owner_of, parse_duration, unknown_settings, unread_owner, unready_dependency,
+};
 use crate::deploy::health::Rules;
 use crate::deploy::method::WriteMethod;
 use crate::finding::Subject;
@@ -66,6 +68,8 @@ pub fn plan(sync: &mut Sync, objects: Vec<Value>, dropped: Vec<Value>, live: &Ob
             owners.insert(Subject::of(&owner), owner);
         }
     }
+    let mut all = existing.iter().chain(&objects).chain(&dropped);
+    sync.unknowns.extend(all.find_map(|object| unread_owner(object, FLUX.prefix, KUSTOMIZATIONS, live)));
     if owners.is_empty() {
         sync.assumptions
             .push("No Kustomization was found, so it prunes, and neither forces nor waits.".into());
@@ -73,6 +77,9 @@ pub fn plan(sync: &mut Sync, objects: Vec<Value>, dropped: Vec<Value>, live: &Ob
     for owner in owners.values() {
         check_settings(sync, owner, &objects, live);
         add_health_checks(sync, owner, &objects, live);
+
+        let today = existing.iter().chain(&dropped);
+        sync.unknowns.extend(account_doubt(owner, &objects, today, &sync.namespace, live));
     }
 
     for (object, existing) in objects.into_iter().zip(&existing) {

@@ -168,7 +168,7 @@ impl Sync {
         }
 
         match deployer {
-            Deployer::Argocd => argo::plan(&mut sync, objects, dropped, live),
+            Deployer::Argocd => argo::plan(&mut sync, objects, dropped, live, has_read),
             Deployer::Flux => flux::plan(&mut sync, objects, dropped, live),
         }
         sync
@@ -179,7 +179,7 @@ impl Sync {
     }
 }
 
-fn is_hook(object: &Value) -> bool {
+pub fn is_hook(object: &Value) -> bool {
     meta::annotation(object, ARGO_HOOK).or(meta::annotation(object, release::HOOK)).is_some()
 }
 

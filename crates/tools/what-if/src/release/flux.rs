@@ -8,7 +8,9 @@ use serde_json::Value;
 
 use super::Release;
 use crate::deploy::annotations::FLUX_HELM;
-use crate::deploy::flux_settings::{owner_of, parse_duration, unknown_settings, unready_dependency};
+use crate::deploy::flux_settings::{
+    account_doubt, owner_of, parse_duration, unknown_settings, unread_owner, unready_dependency,
+};
 
 const HELM_RELEASES: &str = "helmreleases.helm.toolkit.fluxcd.io";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
@@ -57,11 +59,14 @@ pub fn adjust(release: &mut Release, installed: &[Value], live: &Objects) {
     let spec = &owner["spec"];
     let upgrade = &spec["upgrade"];
 
-    release.assumptions.push(if owner.is_null() {
-        "Flux upgrades the release with its defaults, since no HelmRelease was found.".into()
-    } else {
-        "Flux upgrades the release, with the settings that its HelmRelease has today.".into()
-    });
+    match unread_owner(labelled, FLUX_HELM.prefix, HELM_RELEASES, live) {
+        Some(unknown) => release.unknowns.push(unknown),
+        None => release
+            .assumptions
+            .push("Flux upgrades the release, with the settings that its HelmRelease has today.".into()),
+    }
+    // Its action `Unlock` marks a pending revision as failed, and the upgrade follows.
+    release.unfinished = None;
     release.force_conflicts();
     release.takes_ownership = upgrade["disableTakeOwnership"] != true;
 
@@ -77,6 +82,7 @@ pub fn adjust(release: &mut Release, installed: &[Value], live: &Objects) {
         &["filters", "ignoreFailures", "timeout"],
     ));
     release.unknowns.extend(unready_dependency(&owner, HELM_RELEASES, live));
+    release.unknowns.extend(account_doubt(&owner, &release.objects, installed, &release.namespace, live));
     release.unknowns.extend(FLUX_HELM.unknowns(&release.objects));
     if upgrade["disableWait"] == true {
         return;

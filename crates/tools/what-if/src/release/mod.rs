@@ -17,10 +17,11 @@ use serde_json::Value;
 use why::{Text, text};
 
 use crate::deploy::annotations::HELM;
-use crate::deploy::health::HealthChecks;
+use crate::deploy::health::{Health, HealthChecks, assess_completion, runs_to_completion};
 use crate::deploy::method::WriteMethod;
 use crate::finding::Subject;
-use crate::objects::{find, locate, mentions};
+use crate::gitops::Deployer;
+use crate::objects::{Location, fields, find, locate, mentions};
 
 pub const NAME: &str = "meta.helm.sh/release-name";
 pub const NAMESPACE: &str = "meta.helm.sh/release-namespace";
@@ -68,6 +69,8 @@ pub struct Release {
     pub dropped: Vec<Value>,
     /// Helm keeps the one with which the release was written last.
     pub method: WriteMethod,
+    /// Its Secrets that another program fills.
+    pub filled_secrets: Vec<Subject>,
     /// Whether it takes objects that are not its own.
     pub takes_ownership: bool,
     /// None unless Flux upgrades it.
@@ -95,6 +98,12 @@ impl Manifests {
             .iter()
             .filter_map(|object| find(live, object, namespace))
             .any(|object| release_of(&object).is_some())
+    }
+
+    /// Whether Helm has installed them, and neither Argo CD nor a Kustomization has taken them over since.
+    pub fn are_only_of_helm(&self, namespace: &str, live: &Objects) -> bool {
+        self.are_installed_by_helm(namespace, live)
+            && Deployer::of_live(&self.objects, namespace, live).is_none()
     }
 
     /// The name of a release that they may be the upgrade of, although nothing in them says so.
@@ -167,6 +176,7 @@ impl Release {
         release.find_unfinished(live);
         release.check_size()?;
         flux::adjust(&mut release, &installed, live);
+        release.find_filled_secrets(live);
 
         for object in installed {
             let is_in_chart = locate(live, &object, "").is_some_and(|location| kept.contains(&location.key));
@@ -213,6 +223,16 @@ impl Release {
         if !self.secret_labels.namespaces.contains(&self.namespace) {
             self.assumptions
                 .push("No operation on the release is pending; its Secrets were not listed.".into());
+
+            let mut hooks = self.hooks.iter().filter_map(|hook| find(live, hook, &self.namespace));
+            let is_running =
+                |hook: &Value| runs_to_completion(hook) && assess_completion(hook) == Health::Progressing;
+            if let Some(hook) = hooks.find(is_running) {
+                self.unknowns.push(text!(
+                    "The release may be pending, since its hook {} has not finished.",
+                    Subject::of(&hook)
+                ));
+            }
         }
 
         for record in self.secret_labels.unfinished.iter().filter(|record| record.namespace == self.namespace)
@@ -228,6 +248,26 @@ impl Release {
             } else if !is_superseded && self.name.is_empty() {
                 self.unknowns
                     .push(text!("Helm refuses if this is the pending release {}; pass --release.", name));
+            }
+        }
+    }
+
+    /// The managers of a Secret are not read. An empty placeholder shows that it has another, and so does an operator's order.
+    fn find_filled_secrets(&mut self, live: &Objects) {
+        for secret in self.objects.iter().filter(|object| meta::kind(object) == "Secret") {
+            let Some(Location { namespace, key, .. }) = locate(live, secret, &self.namespace) else {
+                continue;
+            };
+            if self.secret_labels.namespaces.contains(&namespace) && live.at(&key).is_none() {
+                continue;
+            }
+
+            // `stringData` is not stored, so it never conflicts.
+            let values = Vec::from_iter(fields(&secret["data"]));
+            let is_placeholder = values.iter().all(|(_, value)| value.str_or_empty().is_empty());
+
+            if !values.is_empty() && (is_placeholder || has_operator(&namespace, meta::name(secret), live)) {
+                self.filled_secrets.push(Subject::new("Secret", &namespace, meta::name(secret)));
             }
         }
     }
@@ -303,6 +343,17 @@ fn order_of_writes(entry: &Value) -> (&str, bool) {
 /// Whether an entry of `managedFields` has the annotation with the release's name.
 pub fn owns_name(entry: &Value) -> bool {
     entry["fieldsV1"]["f:metadata"]["f:annotations"][format!("f:{NAME}")].is_object()
+}
+
+/// Whether cert-manager, External Secrets or Sealed Secrets is told to write a Secret.
+fn has_operator(namespace: &str, secret: &str, live: &Objects) -> bool {
+    let mut certificates = live.list_in("certificates.cert-manager.io", namespace);
+    let mut external = live.list_in("externalsecrets.external-secrets.io", namespace);
+
+    certificates.any(|certificate| certificate["spec"]["secretName"] == secret)
+        || external
+            .any(|order| order["spec"]["target"]["name"].as_str().unwrap_or(meta::name(&order)) == secret)
+        || live.contains("sealedsecrets.bitnami.com", namespace, secret)
 }
 
 /// The release and the revision.

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::fixture::*;
 use crate::Change;
+use crate::finding::Subject;
 use crate::release::{self, Manifests, Release, SecretLabels};
 
 fn installed(mut object: Value) -> Value {
@@ -135,6 +136,8 @@ fn the_managed_fields_show_how_helm_writes() {
 
     write_as(&mut copy, "helm", "Update", "apps/v1");
     expect_release(&copy, &[web(2)], &["Safe"]);
+    let unscaled = with(web(1), "spec.replicas", Value::Null);
+    expect_release(&copy, &[unscaled], &["Cannot tell", "Helm 3 resets .spec.replicas"]);
     write_as(&mut copy, "helm", "Update", "extensions/v1beta1");
     expect_release(&copy, &[web(2)], &["Cannot tell", "no longer served"]);
     write_as(&mut copy, "kubectl-annotate", "Update", "apps/v1");
@@ -169,9 +172,37 @@ fn flux_forces_takes_ownership_and_waits() {
         copy
     };
     let [unused, _] = disk("uploads");
+    let defaults = having(json!({}));
 
-    expect_release(&base, &[web(2), foreign], &["Safe", "Flux upgrades the release"]);
-    expect_release(&base, &[web(1), unused.clone()], &["Not safe", "waits for it to be healthy"]);
+    expect_release(&base, &[web(2)], &["Cannot tell", "Flux's settings are in default/shop"]);
+    expect_release(&defaults, &[web(2), foreign], &["Safe", "Flux upgrades the release"]);
+    expect_release(&defaults, &[web(1), unused.clone()], &["Not safe", "waits for it to be healthy"]);
     expect_release(&having(json!({"disableWait": true})), &[web(1), unused], &["Safe"]);
     expect_release(&having(json!({"force": true})), &[web(1)], &["Cannot tell", "The setting force"]);
+
+    let pending = SecretLabels {
+        namespaces: vec!["default".to_owned()],
+        unfinished: vec![Subject::new("Secret", "default", "sh.helm.release.v1.shop.v2")],
+        ..SecretLabels::default()
+    };
+    let manifests = Manifests { objects: vec![web(1)], ..Manifests::default() };
+    let release =
+        Release::plan(manifests, None, "default", &defaults.objects, &pending).expect("one release");
+    expect(&defaults, Change::Release(Box::new(release)), &["Safe"]);
+}
+
+#[test]
+fn what_cannot_be_read_of_secrets_is_doubted_on_evidence() {
+    let secret = |value: &str| object("v1", "Secret", "tls", json!({"data": {"key": value}}));
+    let migrate = annotated(job("migrate", json!({})), release::HOOK, "pre-upgrade");
+    let mut copy = cluster(&[installed(web(1)), secret("YQ=="), migrate.clone()]);
+    write_as(&mut copy, "helm", "Apply", "apps/v1");
+
+    expect_release(&copy, &[web(1), secret("YQ==")], &["Safe", "nobody else has edited them"]);
+    expect_release(&copy, &[web(1), secret("")], &["Cannot tell", "whoever fills Secret default/tls"]);
+    expect_release(&copy, &[secret("YQ==")], &["Cannot tell", "exists already"]);
+    expect_release(&copy, &[web(1), migrate], &["Cannot tell", "may be pending"]);
+
+    add_custom_resource(&mut copy, "cert-manager.io", "Certificate", "shop", json!({"secretName": "tls"}));
+    expect_release(&copy, &[web(1), secret("YQ==")], &["Cannot tell", "whoever fills Secret default/tls"]);
 }

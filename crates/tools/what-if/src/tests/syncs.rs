@@ -1,7 +1,7 @@
 //! The steps at which a sync of Argo CD or Flux fails or hangs, although each object by itself is fine.
 
 use api_machinery::meta;
-use import::copy::ClusterCopy;
+use import::copy::{ClusterCopy, Unread};
 use pod_rules::local_path::PROVISIONER;
 use serde_json::{Value, json};
 
@@ -43,6 +43,8 @@ fn a_wave_waits_for_the_health_of_each_kind() {
     let before_others = |object: Value| [in_wave(object, "-1"), settings(1)];
 
     expect_argo(&copy, &[pvc.clone(), app.clone()], &["Safe"]);
+    let unchecked = with_options(in_wave(pvc.clone(), "-1"), "SkipHealthCheck=true");
+    expect_argo(&copy, &[unchecked, app.clone()], &["Safe"]);
     expect_argo(
         &copy,
         &[in_wave(pvc, "-1"), app],
@@ -184,6 +186,25 @@ fn an_application_has_options_and_a_project() {
 }
 
 #[test]
+fn todays_objects_stand_in_for_an_application_in_another_cluster() {
+    let report = job("report", json!({}));
+    let mut copy = cluster(&[annotated(report.clone(), TRACKING_ID, "shop:batch/Job:default/report")]);
+    let unchanged = std::slice::from_ref(&report);
+
+    expect_argo(&copy, &[report.clone(), job("other", json!({}))], &["Safe", "in another cluster"]);
+    expect_argo(&copy, &[report.clone(), settings(1)], &["Cannot tell", "may not permit ConfigMap"]);
+
+    let mut forbidden = copy.clone();
+    forbidden.unread.push(Unread { resource: "applications.argoproj.io".into(), reason: "forbidden".into() });
+    expect_argo(&forbidden, unchanged, &["Cannot tell", "you may not list applications"]);
+
+    edit(&mut copy, "jobs.batch", |job| {
+        add_manager(job, "argocd-controller", json!({"f:spec": {"f:suspend": {}}}))
+    });
+    expect_argo(&copy, unchanged, &["Not safe: Job default/report"]);
+}
+
+#[test]
 fn a_kustomization_has_settings_and_health_checks() {
     const GROUP: &str = "kustomize.toolkit.fluxcd.io";
 
@@ -196,6 +217,11 @@ fn a_kustomization_has_settings_and_health_checks() {
     };
     let [unused, _] = disk("uploads");
     let objects = [with_image(web(1), "app:2"), unused];
+
+    expect_flux(&base, &objects, &["Cannot tell", "Flux's settings are in default/shop"]);
+    let tenant = having(json!({"serviceAccountName": "tenant"}));
+    expect_flux(&tenant, &objects[..1], &["Safe"]);
+    expect_flux(&tenant, &objects, &["Cannot tell", "the ServiceAccount tenant"]);
 
     expect_flux(&having(json!({"prune": true, "suspend": false})), &objects, &["Safe"]);
     expect_flux(&having(json!({"wait": true})), &objects[..1], &["Safe"]);

@@ -100,12 +100,16 @@ impl Release<'_> {
         )
     }
 
-    /// Forecasts the upgrade, and then makes it. Both take the flags.
-    fn compare(&self, flags: &str, expected: Expected) {
+    fn forecast(&self, flags: &str) -> Value {
         let what_if =
             format!("{} what-if apply -f - -n {} --trials 1 -o json", binary().display(), self.namespace);
         let line = format!("{} | {what_if} {flags} || [ $? -le 2 ]", self.helm_line("template --is-upgrade"));
-        let forecast: Value = serde_json::from_str(&self.cluster.inside(&line)).expect("JSON");
+        serde_json::from_str(&self.cluster.inside(&line)).expect("JSON")
+    }
+
+    /// Forecasts the upgrade, and then makes it. Both take the flags.
+    fn compare(&self, flags: &str, expected: Expected) {
+        let forecast = self.forecast(flags);
         let result = self.cluster.try_inside(&self.helm_line(&format!("upgrade {flags}")));
 
         let wanted = match expected {
@@ -133,6 +137,10 @@ fn forecasts_agree_with_both_helms() {
             }
 
             release.write_chart(&after);
+            if release.namespace == "conflict-4" {
+                let previous = format!("--from {}/chart/templates", cluster.state().display());
+                assert_eq!(release.forecast(&previous)["verdict"], "unsafe");
+            }
             release.compare("", expected);
             if release.namespace == "conflict-4" {
                 release.compare("--force-conflicts", Succeeds);

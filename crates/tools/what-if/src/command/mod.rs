@@ -98,7 +98,7 @@ async fn build_report(
             let live = &cluster.state.objects;
             let is_gitops = deployer.is_some()
                 || (manifests.previous.is_some()
-                    && !(is_chart && manifests.are_only_of_helm(&namespace, live)))
+                    && !(is_chart && is_only_of_helm(&manifests, &namespace, live)))
                 || (!plain && has_gitops_marks(&manifests, is_chart, &namespace, live));
 
             if release.is_some() || (is_chart && !is_gitops) {
@@ -143,6 +143,12 @@ async fn build_report(
         ));
     }
     Ok(Report { verdict: forecast.verdict, outline: forecast.outline(), json: forecast.to_json() })
+}
+
+/// Whether Helm has installed the objects, and neither Argo CD nor a Kustomization has taken them over since.
+fn is_only_of_helm(manifests: &Manifests, namespace: &str, live: &Objects) -> bool {
+    manifests.are_installed_by_helm(namespace, live)
+        && Deployer::of_live(&manifests.objects, namespace, live).is_none()
 }
 
 /// Argo CD renders a chart and applies the objects itself, which only the live ones may show.

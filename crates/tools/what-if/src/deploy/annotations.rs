@@ -144,6 +144,13 @@ impl Vocabulary {
     }
 }
 
+/// Whether it is a hook of Argo CD or of Helm.
+pub fn is_hook(object: &Value) -> bool {
+    [ARGO.prefix, HELM.prefix]
+        .iter()
+        .any(|prefix| meta::annotation(object, &format!("{prefix}hook")).is_some())
+}
+
 /// Whether an annotation that is a list with commas has this entry.
 pub fn has_entry(object: &Value, annotation: &str, wanted: &str) -> bool {
     meta::annotation(object, annotation)

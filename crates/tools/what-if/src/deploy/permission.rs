@@ -6,7 +6,7 @@ use api_machinery::meta;
 use import::copy::Objects;
 use serde_json::Value;
 
-use crate::gitops::is_hook;
+use super::annotations::is_hook;
 use crate::objects::{Location, locate};
 
 /// The first object of a kind that the deployer does not have in that namespace `today`.

@@ -10,8 +10,8 @@ use small_code::StableSort;
 use why::text;
 
 use super::application::{self, APPLICATIONS, Applications, OPTIONS, TRACKING_ID, has_option};
-use super::{ARGO_HOOK, Operation, Phase, Sync, Task, is_hook};
-use crate::deploy::annotations::{ARGO, HELM, has_entry};
+use super::{ARGO_HOOK, Operation, Phase, Sync, Task};
+use crate::deploy::annotations::{ARGO, HELM, has_entry, is_hook};
 use crate::deploy::health::Rules;
 use crate::deploy::method::WriteMethod;
 use crate::deploy::permission::first_of_its_kind;

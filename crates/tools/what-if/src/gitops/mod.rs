@@ -13,11 +13,10 @@ use import::copy::Objects;
 use serde_json::Value;
 use why::Text;
 
-use crate::deploy::annotations::{ARGO, FLUX};
+use crate::deploy::annotations::{ARGO, FLUX, is_hook};
 use crate::deploy::health::HealthChecks;
 use crate::deploy::method::WriteMethod;
 use crate::objects::{find, locate};
-use crate::release;
 
 pub const ARGO_HOOK: &str = "argocd.argoproj.io/hook";
 
@@ -177,10 +176,6 @@ impl Sync {
     pub fn waves(&self) -> impl Iterator<Item = &[Task]> {
         self.tasks.chunk_by(|a, b| a.wave == b.wave)
     }
-}
-
-pub fn is_hook(object: &Value) -> bool {
-    meta::annotation(object, ARGO_HOOK).or(meta::annotation(object, release::HOOK)).is_some()
 }
 
 /// A hook may have only the start of its name, which its deployer completes.

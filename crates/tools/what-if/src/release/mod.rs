@@ -20,7 +20,6 @@ use crate::deploy::annotations::HELM;
 use crate::deploy::health::{Health, HealthChecks, assess_completion, runs_to_completion};
 use crate::deploy::method::WriteMethod;
 use crate::finding::Subject;
-use crate::gitops::Deployer;
 use crate::objects::{Location, fields, find, locate, mentions};
 
 pub const NAME: &str = "meta.helm.sh/release-name";
@@ -98,12 +97,6 @@ impl Manifests {
             .iter()
             .filter_map(|object| find(live, object, namespace))
             .any(|object| release_of(&object).is_some())
-    }
-
-    /// Whether Helm has installed them, and neither Argo CD nor a Kustomization has taken them over since.
-    pub fn are_only_of_helm(&self, namespace: &str, live: &Objects) -> bool {
-        self.are_installed_by_helm(namespace, live)
-            && Deployer::of_live(&self.objects, namespace, live).is_none()
     }
 
     /// The name of a release that they may be the upgrade of, although nothing in them says so.

@@ -24,6 +24,7 @@ const CONCURRENT_REQUESTS: usize = 4;
 /// For each kind of request. Kubelets and the metrics server may be gone.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MANAGED_BY_HELM: &str = "app.kubernetes.io/managed-by=Helm";
+const DEPLOYED_REVISIONS: &str = "owner=helm,status=deployed";
 const UNFINISHED_REVISIONS: &str =
     "owner=helm,status in (pending-install,pending-upgrade,pending-rollback,uninstalling)";
 
@@ -34,15 +35,18 @@ pub async fn inspect(client: &Client, cluster: &mut PreparedCluster) {
     read_sockets(client, namespaces, precedents).await;
     read_metrics(client, namespaces, precedents).await;
     read_secret_labels(client, namespaces, &mut cluster.secret_labels).await;
+    read_secret_versions(client, &mut cluster.secret_labels).await;
 }
 
 async fn read_secret_labels(client: &Client, namespaces: &[String], labels: &mut SecretLabels) {
     let deadline = Instant::now() + TIMEOUT;
     for namespace in namespaces {
         let mut is_complete = true;
-        for (selector, secrets) in
-            [(MANAGED_BY_HELM, &mut labels.of_helm), (UNFINISHED_REVISIONS, &mut labels.unfinished)]
-        {
+        for (selector, secrets) in [
+            (MANAGED_BY_HELM, &mut labels.of_helm),
+            (UNFINISHED_REVISIONS, &mut labels.unfinished),
+            (DEPLOYED_REVISIONS, &mut labels.deployed),
+        ] {
             match read_or_skip(deadline, import::copy::read_secret_names(client, namespace, selector)).await {
                 Some(names) => {
                     secrets.extend(names.iter().map(|name| Subject::new("Secret", namespace, name)))
@@ -53,6 +57,16 @@ async fn read_secret_labels(client: &Client, namespaces: &[String], labels: &mut
 
         if is_complete {
             labels.namespaces.push(namespace.clone());
+        }
+    }
+}
+
+async fn read_secret_versions(client: &Client, labels: &mut SecretLabels) {
+    let deadline = Instant::now() + TIMEOUT;
+    for secret in labels.deployed.iter().chain(&labels.of_helm) {
+        let reading = import::copy::read_secret_version(client, &secret.namespace, &secret.name);
+        if let Some(version) = read_or_skip(deadline, reading).await {
+            labels.versions.insert(secret.clone(), version);
         }
     }
 }

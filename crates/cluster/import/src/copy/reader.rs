@@ -99,6 +99,14 @@ pub async fn read_secret_names(client: &Client, namespace: &str, selector: &str)
     Ok(table.array_field("rows").iter().map(|row| row.str_at("/cells/0").to_owned()).collect())
 }
 
+/// The `resourceVersion` of a Secret, from its table. Nothing else of it is read.
+pub async fn read_secret_version(client: &Client, namespace: &str, name: &str) -> Result<u64> {
+    let collection = path::collection("v1", Some(namespace), "secrets")?;
+    let table =
+        get(client, &format!("{collection}/{}?includeObject=None", path::segment(name)?), TABLE).await?;
+    Ok(meta::resource_version(&table).parse()?)
+}
+
 fn in_namespaces(sources: &[Source], namespaces: &[String]) -> Vec<Listing> {
     let mut listings = Vec::new();
     for source in sources.iter().filter(|source| source.is_namespaced) {

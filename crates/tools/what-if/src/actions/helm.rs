@@ -215,7 +215,7 @@ impl Helm<'_> {
         if matches!(release.method, WriteMethod::AsManager { is_forced: false, .. }) {
             for secret in &release.filled_secrets {
                 log.unknowns.push(text!(
-                    "Helm 4 may conflict with whoever fills {}, unless it has --force-conflicts.",
+                    "Helm 4 may conflict with whoever else writes {}, unless it has --force-conflicts.",
                     secret
                 ));
             }

@@ -4,7 +4,7 @@
 
 mod flux;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
 
 use anyhow::{Result, ensure};
@@ -49,6 +49,10 @@ pub struct SecretLabels {
     pub of_helm: Vec<Subject>,
     /// Helm's records of the revisions whose operation has not finished.
     pub unfinished: Vec<Subject>,
+    /// And those of the deployed revisions.
+    pub deployed: Vec<Subject>,
+    /// The `resourceVersion` of those records and of Helm's Secrets, where it could be read.
+    pub versions: BTreeMap<Subject, u64>,
 }
 
 /// A rendered chart.
@@ -68,7 +72,7 @@ pub struct Release {
     pub dropped: Vec<Value>,
     /// Helm keeps the one with which the release was written last.
     pub method: WriteMethod,
-    /// Its Secrets that another program fills.
+    /// Its Secrets that somebody else writes too.
     pub filled_secrets: Vec<Subject>,
     /// Whether it takes objects that are not its own.
     pub takes_ownership: bool,
@@ -245,7 +249,8 @@ impl Release {
         }
     }
 
-    /// The managers of a Secret are not read. An empty placeholder shows that it has another, and so does an operator's order.
+    /// The managers of a Secret are not read. A write after Helm's shows that it has another, and so do an empty placeholder and
+    /// an operator's order.
     fn find_filled_secrets(&mut self, live: &Objects) {
         for secret in self.objects.iter().filter(|object| meta::kind(object) == "Secret") {
             let Some(Location { namespace, key, .. }) = locate(live, secret, &self.namespace) else {
@@ -258,11 +263,26 @@ impl Release {
             // `stringData` is not stored, so it never conflicts.
             let values = Vec::from_iter(fields(&secret["data"]));
             let is_placeholder = values.iter().all(|(_, value)| value.str_or_empty().is_empty());
+            let subject = Subject::new("Secret", &namespace, meta::name(secret));
+            let has_other_manager = is_placeholder
+                || self.was_edited_since_upgrade(&subject)
+                || has_operator(&namespace, meta::name(secret), live);
 
-            if !values.is_empty() && (is_placeholder || has_operator(&namespace, meta::name(secret), live)) {
-                self.filled_secrets.push(Subject::new("Secret", &namespace, meta::name(secret)));
+            if !values.is_empty() && has_other_manager {
+                self.filled_secrets.push(subject);
             }
         }
+    }
+
+    /// Helm writes its record of a revision after all of its objects.
+    fn was_edited_since_upgrade(&self, secret: &Subject) -> bool {
+        let SecretLabels { deployed, versions, .. } = &self.secret_labels;
+        let own = deployed.iter().filter(|record| {
+            record.namespace == self.namespace
+                && parse_record_name(&record.name).is_some_and(|(name, _)| name == self.name)
+        });
+        let upgraded = own.filter_map(|record| versions.get(record)).max();
+        upgraded.is_some() && versions.get(secret) > upgraded
     }
 
     /// Helm stores the chart and its output in one Secret, compressed and in base64. The chart's size is not known here.

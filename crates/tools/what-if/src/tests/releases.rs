@@ -199,10 +199,14 @@ fn what_cannot_be_read_of_secrets_is_doubted_on_evidence() {
     write_as(&mut copy, "helm", "Apply", "apps/v1");
 
     expect_release(&copy, &[web(1), secret("YQ==")], &["Safe", "nobody else has edited them"]);
-    expect_release(&copy, &[web(1), secret("")], &["Cannot tell", "whoever fills Secret default/tls"]);
+    expect_release(&copy, &[web(1), secret("")], &["Cannot tell", "whoever else writes Secret default/tls"]);
     expect_release(&copy, &[secret("YQ==")], &["Cannot tell", "exists already"]);
     expect_release(&copy, &[web(1), migrate], &["Cannot tell", "may be pending"]);
 
     add_custom_resource(&mut copy, "cert-manager.io", "Certificate", "shop", json!({"secretName": "tls"}));
-    expect_release(&copy, &[web(1), secret("YQ==")], &["Cannot tell", "whoever fills Secret default/tls"]);
+    expect_release(
+        &copy,
+        &[web(1), secret("YQ==")],
+        &["Cannot tell", "whoever else writes Secret default/tls"],
+    );
 }

@@ -11,6 +11,7 @@ const WEB: &str = r#"{apiVersion: apps/v1, kind: Deployment, metadata: {name: we
     template: {metadata: {labels: {app: web}}, spec: {containers: [{name: main, image: app, env: [{name: MODE, value: old}]}]}}}}"#;
 const SETTINGS: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {size: small}}";
 const SECRET: &str = "{apiVersion: v1, kind: Secret, metadata: {name: login}, stringData: {user: shop}}";
+const KEY: &str = "{apiVersion: v1, kind: Secret, metadata: {name: key}, data: {key: YQ==}}";
 const KEPT_HOOK: &str = r#"{apiVersion: v1, kind: ConfigMap, metadata: {name: hook,
     annotations: {helm.sh/hook: "pre-install,pre-upgrade", helm.sh/hook-delete-policy: hook-failed}}}"#;
 
@@ -20,8 +21,10 @@ enum Expected {
     Fails,
     /// Helm ignores a part of the chart, which gives "Cannot tell".
     SucceedsInPart,
+    /// So does a failure for what is inside a Secret.
+    FailsUnseen,
 }
-use Expected::{Fails, Succeeds, SucceedsInPart};
+use Expected::{Fails, FailsUnseen, Succeeds, SucceedsInPart};
 
 struct Upgrade {
     name: &'static str,
@@ -47,6 +50,7 @@ fn upgrade(
 fn upgrades() -> Vec<Upgrade> {
     const EDIT: &str = "set env deployment/web MODE=hotfix";
     const INTERRUPT: &str = "create -f crates/testing/e2e/fixtures/pending-helm-revision.yaml";
+    const ROTATE: &str = r#"patch secret key -p '{"data": {"key": "Yg=="}}'"#;
 
     let newer = &WEB.replace("value: old", "value: new");
     let reselected = &WEB.replace("app: web", "app: site");
@@ -55,9 +59,9 @@ fn upgrades() -> Vec<Upgrade> {
     vec![
         upgrade(
             "ordinary",
-            &[WEB, SETTINGS, SECRET],
+            &[WEB, SETTINGS, SECRET, KEY],
             "label deployment web team=a",
-            &[newer, SECRET],
+            &[newer, SECRET, KEY],
             [Succeeds; 2],
         ),
         upgrade("conflict", &[WEB], EDIT, &[newer], [Succeeds, Fails]),
@@ -66,6 +70,7 @@ fn upgrades() -> Vec<Upgrade> {
         upgrade("typo", &[WEB], "", &[misspelled], [SucceedsInPart, Fails]),
         upgrade("foreign", &[WEB], "create configmap settings", &[WEB, SETTINGS], [Fails; 2]),
         upgrade("secret", &[WEB], "create secret generic login", &[WEB, SECRET], [Fails; 2]),
+        upgrade("rotated", &[WEB, KEY], ROTATE, &[newer, KEY], [Succeeds, FailsUnseen]),
         upgrade("hook", &[WEB, KEPT_HOOK], "", &[newer, KEPT_HOOK], [Fails, Succeeds]),
         upgrade("pending", &[WEB], INTERRUPT, &[newer], [Fails; 2]),
     ]
@@ -115,6 +120,7 @@ impl Release<'_> {
         let wanted = match expected {
             Succeeds => (true, Some("safe")),
             Fails => (false, Some("unsafe")),
+            FailsUnseen => (false, Some("unknown")),
             SucceedsInPart => (true, Some("unknown")),
         };
         let found = (result.is_ok(), forecast["verdict"].as_str());

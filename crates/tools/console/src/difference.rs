@@ -1,6 +1,11 @@
 //! A changed field as the lines that differ, with a few unchanged ones around them.
 
+use std::time::Duration;
+
 use serde_json::Value;
+use similar::DiffTag;
+use similar::algorithms::{Capture, Replace, myers};
+use tokio::time::Instant;
 use why::history::FieldChange;
 
 use crate::yaml;
@@ -9,8 +14,8 @@ const CONTEXT_LINES: usize = 2;
 /// Of a longer line, only the part that differs is shown, with [`CONTEXT_CHARACTERS`] on each side.
 const SHORT_LINE_CHARACTERS: usize = 200;
 const CONTEXT_CHARACTERS: usize = 40;
-/// Enough for about 1,400 changed lines. Beyond that, all from the first to the last of them count as changed.
-const MAX_COMPARISONS: usize = 1 << 20;
+/// For all comparisons of one dialog or history. After it, all from a field's first to its last changed line count as changed.
+pub const COMPARISON_TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Line {
@@ -29,7 +34,7 @@ pub struct Difference {
 }
 
 impl Difference {
-    pub fn of(field: &FieldChange) -> Difference {
+    pub fn of(field: &FieldChange, deadline: Instant) -> Difference {
         let mut texts = [&field.before, &field.after].map(|value| value.as_ref().map(to_text));
         if texts[0] == texts[1] && !field.is_hidden {
             // Only the type has changed, as from 80 to "80".
@@ -45,7 +50,7 @@ impl Difference {
         });
 
         // Placeholders are equal, although the values behind them are not.
-        let lines = if field.is_hidden { replacement(&old, &new) } else { compare(&old, &new) };
+        let lines = if field.is_hidden { replacement(&old, &new) } else { compare(&old, &new, deadline) };
         Difference { path: field.path.clone(), lines, omitted_lines: 0 }
     }
 
@@ -84,93 +89,28 @@ fn to_text(value: &Value) -> String {
     }
 }
 
-fn compare(old: &[&str], new: &[&str]) -> Vec<Line> {
-    let (start, end) = common_ends(old, new);
-    let mut is_removed = vec![false; old.len()];
-    let mut is_added = vec![false; new.len()];
-    let (old_middle, new_middle) = (start..old.len() - end, start..new.len() - end);
-    mark_edits(
-        &old[old_middle.clone()],
-        &new[new_middle.clone()],
-        &mut is_removed[old_middle],
-        &mut is_added[new_middle],
-    );
+fn compare(old: &[&str], new: &[&str], deadline: Instant) -> Vec<Line> {
+    // `similar::capture_diff` would link all of the crate's algorithms.
+    let mut hook = Replace::new(Capture::new());
+    let Ok(()) = myers::diff_deadline(&mut hook, old, 0..old.len(), new, 0..new.len(), Some(deadline.into_std()));
+    let operations = hook.into_inner().into_ops();
 
     let mut lines = Vec::new();
-    let (mut in_old, mut in_new) = (0, 0);
-    while in_old < old.len() || in_new < new.len() {
-        let same = run_length(&is_removed[in_old..], false).min(run_length(&is_added[in_new..], false));
-        let is_last = in_old + same == old.len() && in_new + same == new.len();
-        lines.extend(context(&old[in_old..in_old + same], lines.is_empty(), is_last));
-        in_old += same;
-        in_new += same;
-
-        let removed = run_length(&is_removed[in_old..], true);
-        let added = run_length(&is_added[in_new..], true);
-        lines.extend(replacement(&old[in_old..in_old + removed], &new[in_new..in_new + added]));
-        in_old += removed;
-        in_new += added;
+    for (position, operation) in operations.iter().enumerate() {
+        let (tag, in_old, in_new) = operation.as_tag_tuple();
+        lines.extend(match tag {
+            DiffTag::Equal => context(&old[in_old], position == 0, position + 1 == operations.len()),
+            _ => replacement(&old[in_old], &new[in_new]),
+        });
     }
     lines
 }
 
-fn run_length(marks: &[bool], wanted: bool) -> usize {
-    marks.iter().take_while(|mark| **mark == wanted).count()
-}
-
 /// How many items both have at their start, and how many others at their end.
-fn common_ends<T: PartialEq>(one: &[T], other: &[T]) -> (usize, usize) {
+fn common_ends(one: &[char], other: &[char]) -> (usize, usize) {
     let start = one.iter().zip(other).take_while(|(one, other)| one == other).count();
     let backwards = one[start..].iter().rev().zip(other[start..].iter().rev());
     (start, backwards.take_while(|(one, other)| one == other).count())
-}
-
-/// Marks the fewest lines that turn `old` into `new`, by Myers' algorithm.
-fn mark_edits(old: &[&str], new: &[&str], is_removed: &mut [bool], is_added: &mut [bool]) {
-    // `reached[edits][removals]` is how far into `old` so many edits lead, of which so many are removals.
-    let mut reached: Vec<Vec<usize>> = Vec::new();
-    let mut comparisons = 0;
-    let mut removals = 'search: loop {
-        if comparisons > MAX_COMPARISONS {
-            is_removed.fill(true);
-            is_added.fill(true);
-            return;
-        }
-
-        let edits = reached.len();
-        let mut row = Vec::new();
-        for removals in 0..=edits {
-            let in_old = match reached.last() {
-                None => 0,
-                Some(previous) if ends_with_addition(previous, removals) => previous[removals],
-                Some(previous) => previous[removals - 1] + 1,
-            };
-            let in_new = in_old + edits - 2 * removals;
-
-            let pairs = old.iter().skip(in_old).zip(new.iter().skip(in_new));
-            let same = pairs.take_while(|(old, new)| old == new).count();
-            if in_old + same == old.len() && in_new + same == new.len() {
-                break 'search removals;
-            }
-            comparisons += same + 1;
-            row.push(in_old + same);
-        }
-        reached.push(row);
-    };
-
-    for (edits, previous) in reached.iter().enumerate().rev() {
-        if ends_with_addition(previous, removals) {
-            is_added[previous[removals] + edits - 2 * removals] = true;
-        } else {
-            removals -= 1;
-            is_removed[previous[removals]] = true;
-        }
-    }
-}
-
-/// Whether the best way to so many `removals` with one edit more than `previous` has an addition as that edit.
-fn ends_with_addition(previous: &[usize], removals: usize) -> bool {
-    removals == 0 || (removals < previous.len() && previous[removals - 1] < previous[removals])
 }
 
 /// Of unchanged lines, those next to a change.
@@ -189,9 +129,30 @@ fn context(same: &[&str], is_first: bool, is_last: bool) -> Vec<Line> {
 }
 
 fn replacement(old: &[&str], new: &[&str]) -> Vec<Line> {
-    let removed = old.iter().enumerate().map(|(at, line)| Line::Removed(differing_part(line, new.get(at))));
-    let added = new.iter().enumerate().map(|(at, line)| Line::Added(differing_part(line, old.get(at))));
+    let shown = |line: &str, counterpart| with_visible_blanks(&differing_part(line, counterpart));
+    let removed = old.iter().enumerate().map(|(at, line)| Line::Removed(shown(line, new.get(at))));
+    let added = new.iter().enumerate().map(|(at, line)| Line::Added(shown(line, old.get(at))));
     removed.chain(added).collect()
+}
+
+/// Shows the characters that leave no trace on a page, so that two lines that differ never look the same.
+fn with_visible_blanks(line: &str) -> String {
+    let end = line.trim_end().len();
+    let mut shown = String::new();
+    for (at, character) in line.char_indices() {
+        match character {
+            ' ' if at >= end => shown.push('␣'),
+            '\t' => shown.push_str("→\t"),
+            '\r' => shown.push('␍'),
+            // Spaces of other widths, the marks of direction, and the byte order mark.
+            '\u{a0}' | '\u{ad}' | '\u{2000}'..='\u{200f}' | '\u{2028}'..='\u{202f}' | '\u{2060}'..='\u{2069}' | '\u{feff}' => {
+                shown.extend(character.escape_unicode());
+            }
+            _ if character.is_control() => shown.extend(character.escape_unicode()),
+            _ => shown.push(character),
+        }
+    }
+    shown
 }
 
 /// A long line without most of what it shares with its counterpart.
@@ -227,9 +188,13 @@ mod tests {
     use super::*;
 
     fn difference(before: Value, after: Value) -> Difference {
+        difference_by(before, after, Instant::now() + Duration::from_hours(1))
+    }
+
+    fn difference_by(before: Value, after: Value, deadline: Instant) -> Difference {
         let field =
             FieldChange { path: "a".into(), before: Some(before), after: Some(after), is_hidden: false };
-        Difference::of(&field)
+        Difference::of(&field, deadline)
     }
 
     fn printed(difference: &Difference) -> String {
@@ -256,6 +221,9 @@ mod tests {
         for (before, after, expected) in [
             (json!(80), json!("80"), r#"-80 +"80""#),
             (json!("a\n"), json!("a"), "a -"),
+            (json!("a\n"), json!("a\r\n"), "-a +a␍"),
+            (json!("a b"), json!("a b "), "-a b +a b␣"),
+            (json!("a b"), json!("\u{feff}a\u{a0}b"), r"-a b +\u{feff}a\u{a0}b"),
             (json!("a"), json!(""), r#"-a +"""#),
             (json!(["a", "b"]), json!(["a", "c", "b"]), "- a +- c - b"),
         ] {
@@ -280,21 +248,12 @@ mod tests {
     }
 
     #[test]
-    fn the_unmarked_lines_of_any_two_texts_are_the_same() {
-        // Each number stands for a text of its binary digits after the first.
-        let text = |number: u32| {
-            Vec::from_iter((0..number.ilog2()).map(|bit| ["a", "b"][((number >> bit) & 1) as usize]))
-        };
-        let unmarked = |lines: &[&'static str], marks: &[bool]| {
-            Vec::from_iter(
-                lines.iter().zip(marks).filter(|(_, is_marked)| !**is_marked).map(|(line, _)| *line),
-            )
-        };
+    fn after_the_deadline_no_change_is_lost() {
+        let before = String::from_iter((1..=5000).map(|number| format!("{number}\n")));
+        let after = before.replace("\n10\n", "\nten\n").replace("\n4000\n", "\n");
 
-        for (old, new) in (1..64).flat_map(|old| (1..64).map(move |new| (text(old), text(new)))) {
-            let (mut is_removed, mut is_added) = (vec![false; old.len()], vec![false; new.len()]);
-            mark_edits(&old, &new, &mut is_removed, &mut is_added);
-            assert_eq!(unmarked(&old, &is_removed), unmarked(&new, &is_added), "{old:?} {new:?}");
-        }
+        let shown = printed(&difference_by(before.into(), after.into(), Instant::now()));
+        assert!(shown.starts_with("(7) 8 9 -10 ") && shown.ends_with(" 4001 4002 (998)"), "{shown}");
+        assert!(shown.contains(" +ten ") && shown.contains(" -4000 "), "{shown}");
     }
 }

@@ -7,6 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use maud::{Markup, Render, html};
 use serde_json::Value;
 use small_code::StableSort;
+use tokio::time::Instant;
 use why::history::FieldChange;
 use why::{Origin, Quoted, Text, Unseen};
 
@@ -15,7 +16,7 @@ use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::{Entry, Health, State, abbreviate};
 use crate::cluster::watches::Listing;
 use crate::containment::{self, Failure};
-use crate::difference::{Difference, Line};
+use crate::difference::{COMPARISON_TIMEOUT, Difference, Line};
 use crate::view::View;
 
 const MAX_POD_SQUARES: usize = 40;
@@ -292,7 +293,8 @@ fn event(view: &View<'_>, entry: &Entry) -> Markup {
 
 /// Every line that differs.
 pub fn diff(fields: &[FieldChange]) -> Markup {
-    html! { @for field in fields { (Difference::of(field)) } }
+    let deadline = Instant::now() + COMPARISON_TIMEOUT;
+    html! { @for field in fields { (Difference::of(field, deadline)) } }
 }
 
 impl Render for Difference {

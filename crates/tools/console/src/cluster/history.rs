@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use api_machinery::clock;
 use api_machinery::value_ext::ValueExt;
+use tokio::time::Instant;
 use why::hazards::Hazard;
 use why::history::{self, Entry};
 
@@ -12,7 +13,7 @@ use super::discovery::{ObjectRef, Resource};
 use super::entry::shorten;
 use super::lookups::{Freshness, Loaded};
 use crate::api::Unavailable;
-use crate::difference::Difference;
+use crate::difference::{COMPARISON_TIMEOUT, Difference};
 
 const MAX_FIELDS: usize = 20;
 const MAX_LINES: usize = 200;
@@ -86,10 +87,11 @@ pub fn read(
         let Some(page) = page else { return Ok(None) };
 
         let mut remaining_bytes = MAX_FIELD_BYTES;
+        let deadline = Instant::now() + COMPARISON_TIMEOUT;
         let changes = page
             .entries
             .iter()
-            .filter_map(|entry| summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes))
+            .filter_map(|entry| summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes, deadline))
             .collect();
         Ok(Some(Changes {
             changes,
@@ -113,6 +115,7 @@ fn summarize_entry(
     entry: &Entry,
     is_confidential: bool,
     remaining_bytes: &mut usize,
+    deadline: Instant,
 ) -> Option<Change> {
     let state = entry.after.as_ref().or(entry.before.as_ref())?;
     let target =
@@ -125,7 +128,7 @@ fn summarize_entry(
         if *remaining_bytes == 0 {
             break;
         }
-        let difference = Difference::of(field).abridged(MAX_LINES, MAX_LINE_CHARACTERS);
+        let difference = Difference::of(field, deadline).abridged(MAX_LINES, MAX_LINE_CHARACTERS);
         let size = difference.texts().map(|text| text.len() + size_of::<String>()).sum();
         *remaining_bytes = remaining_bytes.saturating_sub(size);
         kept.push(difference);

@@ -92,7 +92,8 @@ fn to_text(value: &Value) -> String {
 fn compare(old: &[&str], new: &[&str], deadline: Instant) -> Vec<Line> {
     // `similar::capture_diff` would link all of the crate's algorithms.
     let mut hook = Replace::new(Capture::new());
-    let Ok(()) = myers::diff_deadline(&mut hook, old, 0..old.len(), new, 0..new.len(), Some(deadline.into_std()));
+    let Ok(()) =
+        myers::diff_deadline(&mut hook, old, 0..old.len(), new, 0..new.len(), Some(deadline.into_std()));
     let operations = hook.into_inner().into_ops();
 
     let mut lines = Vec::new();
@@ -143,9 +144,14 @@ fn with_visible_blanks(line: &str) -> String {
         match character {
             ' ' if at >= end => shown.push('␣'),
             '\t' => shown.push_str("→\t"),
-            '\r' => shown.push('␍'),
+            '\r' => shown.push_str("^M"),
             // Spaces of other widths, the marks of direction, and the byte order mark.
-            '\u{a0}' | '\u{ad}' | '\u{2000}'..='\u{200f}' | '\u{2028}'..='\u{202f}' | '\u{2060}'..='\u{2069}' | '\u{feff}' => {
+            '\u{a0}'
+            | '\u{ad}'
+            | '\u{2000}'..='\u{200f}'
+            | '\u{2028}'..='\u{202f}'
+            | '\u{2060}'..='\u{2069}'
+            | '\u{feff}' => {
                 shown.extend(character.escape_unicode());
             }
             _ if character.is_control() => shown.extend(character.escape_unicode()),
@@ -221,7 +227,7 @@ mod tests {
         for (before, after, expected) in [
             (json!(80), json!("80"), r#"-80 +"80""#),
             (json!("a\n"), json!("a"), "a -"),
-            (json!("a\n"), json!("a\r\n"), "-a +a␍"),
+            (json!("a\n"), json!("a\r\n"), "-a +a^M"),
             (json!("a b"), json!("a b "), "-a b +a b␣"),
             (json!("a b"), json!("\u{feff}a\u{a0}b"), r"-a b +\u{feff}a\u{a0}b"),
             (json!("a"), json!(""), r#"-a +"""#),

@@ -38,6 +38,8 @@ pub enum Unavailable {
     NoSuchPage(&'static str),
     #[error("the API server's response is too large for the console")]
     TooLarge,
+    #[error("the search for problems timed out; choose a namespace, or run `skiff why`")]
+    RulesTimedOut,
     #[error(transparent)]
     Contained(#[from] Failure),
 }

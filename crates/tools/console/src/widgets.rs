@@ -69,6 +69,7 @@ impl Render for Unavailable {
             Unavailable::Loading
             | Unavailable::NoSuchPage(_)
             | Unavailable::TooLarge
+            | Unavailable::RulesTimedOut
             | Unavailable::Contained(_) => {
                 html! { (self.to_string()) }
             }

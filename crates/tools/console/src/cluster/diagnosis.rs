@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use kube::Client;
 use kube::client::Body;
@@ -20,7 +21,7 @@ use super::discovery::{ObjectRef, Resource};
 use super::health::{SERVING, Verdicts};
 use super::lookups::{Freshness, Loaded};
 use super::watches::Listing;
-use crate::api::Unavailable;
+use crate::api::{REQUEST_TIMEOUT, Unavailable};
 
 const SERVED_FROM_WATCHES: [&str; 5] =
     ["pods", "events", "replicasets.apps", "deployments.apps", "jobs.batch"];
@@ -28,6 +29,8 @@ const WORKLOAD_KINDS: [&str; 6] = ["Deployment", "StatefulSet", "DaemonSet", "Cr
 /// The most that the rules get of one collection.
 const MAX_OBJECTS: usize = 1000;
 const MAX_BYTES: usize = 8 << 20;
+/// Shorter than a lookup's timeout, after which pages would go on showing the previous verdicts as current.
+const RULES_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_sub(Duration::from_secs(1));
 const RESPONSE_MAX_AGE: Duration = Duration::from_secs(5);
 /// For a pod's logs and sockets, which cost a request to its node. They are read earlier if the pod changes.
 const POD_EVIDENCE_MAX_AGE: Duration = Duration::from_secs(30);
@@ -70,7 +73,7 @@ pub fn problems(cluster: &Arc<Cluster>, namespace: &str) -> Loaded<Problems> {
     let scope = if namespace.is_empty() { None } else { Some(namespace.to_owned()) };
     cluster.lookups.get(&format!("problems {namespace}"), freshness(cluster, namespace), async move {
         let (mut found, unseen) =
-            why::explain_problems(&caching_client(source.clone()), scope.as_deref()).await?;
+            in_time(why::explain_problems(&caching_client(source.clone()), scope.as_deref())).await?;
         for explanation in &mut found {
             explanation.select_cluster(&source.session.cluster_flags);
         }
@@ -87,10 +90,17 @@ pub fn explain(cluster: &Arc<Cluster>, target: &ObjectRef) -> Loaded<Explanation
     let query = ObjectQuery { kind: target.resource.id.clone(), name: target.name.clone() };
     cluster.lookups.get(&format!("why {}", target.path()), freshness(cluster, &namespace), async move {
         let mut explanation =
-            why::explain_object(&caching_client(source.clone()), &namespace, &query).await?;
+            in_time(why::explain_object(&caching_client(source.clone()), &namespace, &query)).await?;
         explanation.select_cluster(&source.session.cluster_flags);
         Ok(explanation)
     })
+}
+
+async fn in_time<T>(rules: BoxFuture<'_, Result<T, why::Error>>) -> Result<T, Unavailable> {
+    match tokio::time::timeout(RULES_TIMEOUT, rules).await {
+        Ok(outcome) => Ok(outcome?),
+        Err(_) => Err(Unavailable::RulesTimedOut),
+    }
 }
 
 fn freshness(cluster: &Cluster, namespace: &str) -> Freshness {
@@ -164,4 +174,26 @@ fn write_list(resource: &Resource, mut listing: Listing) -> Vec<u8> {
     let metadata = json!({"remainingItemCount": listing.entries.len() - count});
     list.extend(format!(r#"],"kind":{kind},"apiVersion":{version},"metadata":{metadata}}}"#).bytes());
     list
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::cluster::background::Background;
+    use crate::cluster::lookups::Lookups;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_verdict_does_not_outlast_rules_that_time_out() {
+        let lookups = Lookups::new(Background::new(CancellationToken::new()));
+        let read = async |rules: BoxFuture<'static, Result<&'static str, why::Error>>| {
+            tokio::time::sleep(REQUEST_TIMEOUT * 2).await;
+            lookups.get("problems", Freshness::seconds(10), in_time(rules))
+        };
+
+        assert_eq!(read(Box::pin(async { Ok("none") })).await, Err(Unavailable::Loading));
+        assert_eq!(read(Box::pin(std::future::pending())).await, Ok(Arc::new("none")));
+        assert_eq!(read(Box::pin(std::future::pending())).await, Err(Unavailable::RulesTimedOut));
+    }
 }

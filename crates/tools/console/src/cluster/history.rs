@@ -91,7 +91,9 @@ pub fn read(
         let changes = page
             .entries
             .iter()
-            .filter_map(|entry| summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes, deadline))
+            .filter_map(|entry| {
+                summarize_entry(&resource, entry, page.is_confidential, &mut remaining_bytes, deadline)
+            })
             .collect();
         Ok(Some(Changes {
             changes,

@@ -2,6 +2,8 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,8 +22,11 @@ const MAX_CONCURRENT: usize = 16;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// After a response that was too large, or a panic. Another attempt would probably cost as much, and end the same way.
+/// After a response that was too large, a timeout of the rules, or a panic. Another attempt would probably cost as much, and end the same way.
 const COSTLY_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// However often its source changes, a lookup takes about 5% of a core, unless that needs a pause over the maximum.
+const IDLE_TIME_PER_BUSY_TIME: u32 = 20;
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 pub type Loaded<T> = Result<Arc<T>, Unavailable>;
 type Untyped = Loaded<dyn Any + Send + Sync>;
@@ -106,7 +111,9 @@ impl Lookups {
     async fn refresh(self, key: String, max_age: Duration, read: BoxFuture<'static, Untyped>) {
         let _permit = self.permits.acquire().await;
         let started = Instant::now();
-        let result = match timeout(REQUEST_TIMEOUT, containment::run_async(read)).await {
+        let (outcome, busy_time) =
+            with_busy_time(timeout(REQUEST_TIMEOUT, containment::run_async(read))).await;
+        let result = match outcome {
             Ok(Ok(result)) => result,
             Ok(Err(failure)) => Err(failure.into()),
             Err(elapsed) => Err(elapsed.into()),
@@ -120,9 +127,13 @@ impl Lookups {
         let lifetime = if is_definite { max_age } else { RETRY_INTERVAL };
         slot.expires = Instant::now() + lifetime;
         // What is expensive is repeated less often.
-        slot.not_before = Instant::now() + (started.elapsed() * 4).max(MIN_INTERVAL).min(lifetime);
-        if matches!(result, Err(Unavailable::TooLarge | Unavailable::Contained(_))) {
-            slot.not_before = Instant::now() + COSTLY_RETRY_INTERVAL;
+        let pause = (started.elapsed() * 4).max(MIN_INTERVAL).min(lifetime);
+        slot.not_before = Instant::now() + pause.max(busy_time * IDLE_TIME_PER_BUSY_TIME).min(MAX_PAUSE);
+        if matches!(
+            result,
+            Err(Unavailable::TooLarge | Unavailable::RulesTimedOut | Unavailable::Contained(_))
+        ) {
+            slot.not_before = slot.not_before.max(Instant::now() + COSTLY_RETRY_INTERVAL);
         }
 
         if slot.result.is_err() || !result.as_ref().is_err_and(Unavailable::is_outage) {
@@ -134,6 +145,20 @@ impl Lookups {
     pub fn evict_idle(&self) {
         self.slots.lock().retain(|_, slot| slot.last_used.elapsed() < IDLE_TIMEOUT);
     }
+}
+
+/// Also returns for how long `work` ran, without the time that it waited.
+async fn with_busy_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
+    let mut work = pin!(work);
+    let mut busy_time = Duration::ZERO;
+    let output = poll_fn(|context| {
+        let started = Instant::now();
+        let poll = work.as_mut().poll(context);
+        busy_time += started.elapsed();
+        poll
+    })
+    .await;
+    (output, busy_time)
 }
 
 #[cfg(test)]
@@ -154,6 +179,30 @@ mod tests {
         assert_eq!(read(Err(Unavailable::Unreachable("down".into()))).await, Ok(1));
         assert_eq!(read(Err(refusal.clone())).await, Ok(1));
         assert_eq!(read(Ok(2)).await, Err(refusal));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_lookup_is_repeated_less_often_than_one_that_waits() {
+        let lookups = Lookups::new(Background::new(CancellationToken::new()));
+        let work = Duration::from_secs(3);
+        let read = |key: &'static str, version: u64| {
+            lookups.get(key, Freshness::seconds(10).or_change_of(version), async move {
+                if key == "busy" {
+                    tokio::time::advance(work).await
+                } else {
+                    tokio::time::sleep(work).await
+                }
+                Ok(version)
+            })
+        };
+
+        for (key, expected) in [("busy", 1), ("waiting", 2)] {
+            for version in [1, 2] {
+                assert_ne!(read(key, version), Ok(Arc::new(version)));
+                tokio::time::sleep(Duration::from_secs(20)).await;
+            }
+            assert_eq!(read(key, 2), Ok(Arc::new(expected)), "{key}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

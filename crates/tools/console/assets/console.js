@@ -231,10 +231,12 @@ function drawEdges() {
 
 // Actions
 
-/** @type {{input?: string, original?: string}} */
+/** @type {{action?: string, input?: string, original?: string}} */
 let dialogState = {};
 /** Ends the forecast or the drain of the current dialog. */
 let dialogWork = new AbortController();
+/** A drain that goes on when the dialog that deletes one of its pods is closed. @type {object | null} */
+let pausedDrain = null;
 
 /** Also while the plan is shown in place of the editor. */
 function hasUnsavedEdit() {
@@ -248,6 +250,14 @@ function closeDialog() {
   dialogState = {};
   dialog.close();
   dialog.replaceChildren();
+  resumeDrain();
+}
+
+function resumeDrain() {
+  if (!pausedDrain || dialog.open || dialog.ariaBusy) return;
+  const form = { ...pausedDrain, step: 'Follow' };
+  pausedDrain = null;
+  submit(form);
 }
 
 /** @param {Event} event */
@@ -266,7 +276,7 @@ function withNamespace(page) {
 
 /** @typedef {{done: string, page: string | null}} Done */
 
-/** @param {object} form @param {AbortSignal} [signal] @returns {Promise<Done | {dialog: string, form: object}>} */
+/** @param {object} form @param {AbortSignal} [signal] @returns {Promise<Done | {dialog: string, form: {action: string}}>} */
 const takeStep = async (form, signal) => (await request('/data/action', { method: 'POST', body: JSON.stringify(form), signal })).json();
 
 /** @param {Done} reply */
@@ -285,18 +295,16 @@ async function submit(form) {
   const controls = [...dialog.querySelectorAll('button'), ...dialog.querySelectorAll('textarea')];
   for (const control of controls) control.disabled = true;
   dialogWork.abort();
-  dialogWork = new AbortController();
   try {
     const reply = await takeStep(form);
     if ('done' in reply) return finish(reply);
 
+    if (document.getElementById('draining') && reply.form.action === 'Delete') pausedDrain = dialogState;
     dialogState = reply.form;
     dialog.replaceChildren(parse(reply.dialog));
     if (!dialog.open) dialog.showModal();
     mountEditor(dialog);
     loadFields(document.getElementById('fields'));
-    followForecast(dialogWork.signal);
-    followDrain(dialogWork.signal);
     // Never the confirming button, which a second Enter would press.
     const first = dialog.querySelector('[name=input]:checked') ?? dialog.querySelector('[name=input], [data-close]');
     if (first instanceof HTMLElement) first.focus({ preventScroll: true });
@@ -306,6 +314,11 @@ async function submit(form) {
   } finally {
     dialog.ariaBusy = null;
     for (const control of controls) control.disabled = false;
+    // Also after a failure, which leaves the previous dialog.
+    dialogWork = new AbortController();
+    followForecast(dialogWork.signal);
+    followDrain(dialogWork.signal);
+    resumeDrain();
   }
 }
 

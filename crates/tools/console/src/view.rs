@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::table::human_duration;
-use http::Method;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::api::{self, Unavailable};
 use crate::cluster::diagnosis::{self, Problems};
-use crate::cluster::discovery::{ObjectRef, Resource};
+use crate::cluster::discovery::ObjectRef;
 use crate::cluster::entry::State;
 use crate::cluster::lookups::{Freshness, Loaded};
 use crate::cluster::watches::Listing;
@@ -158,32 +157,11 @@ impl<'a> View<'a> {
         Arc::unwrap_or_clone(self.track(outcome)?)
     }
 
-    /// Creates a review, which stores nothing.
-    pub fn review(&self, group: &str, kind: &str, spec: Option<Value>) -> Loaded<Value> {
-        let client = self.cluster.session.client.clone();
-        let path = format!("/apis/{group}/v1/{}s", kind.to_lowercase());
-        let mut review = json!({"apiVersion": format!("{group}/v1"), "kind": kind});
-        if let Some(spec) = spec {
-            review["spec"] = spec;
-        }
-
-        self.track(self.cluster.lookups.get(&review.to_string(), Freshness::seconds(30), async move {
-            api::write(&client, Method::POST, &path, &review).await
-        }))
-    }
-
     /// Whether the server has confirmed that the user may do this.
     pub fn is_allowed(&self, verb: &str, target: &ObjectRef, subresource: &str) -> bool {
-        let Resource { group, plural, id, .. } = &*target.resource;
-        // Requests for a Namespace are authorized as requests in it.
-        let namespace = if id == "namespaces" { &target.name } else { &target.namespace };
-        let spec = json!({"resourceAttributes": {
-            "verb": verb, "group": group, "resource": plural, "subresource": subresource,
-            "namespace": namespace, "name": target.name,
-        }});
-
-        let review = self.review("authorization.k8s.io", "SelfSubjectAccessReview", Some(spec));
-        review.is_ok_and(|review| review["status"]["allowed"] == true)
+        let allowed = self.cluster.is_allowed(verb, target, subresource);
+        self.note_problem(allowed.as_ref().err());
+        allowed == Ok(true)
     }
 
     /// Another page, with the same context and namespace filter.

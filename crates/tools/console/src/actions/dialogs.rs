@@ -112,9 +112,12 @@ pub fn failure(form: &Form, error: &anyhow::Error) -> Markup {
     frame(form, widgets::error_notice(error), None)
 }
 
-fn conflict(form: &Form, Conflicts(fields): &Conflicts) -> Markup {
+fn conflict(form: &Form, Conflicts { fields, .. }: &Conflicts) -> Markup {
     let content = html! {
-        p.notice role="alert" { "Somebody else has changed the same fields. Choose whose values they get; all other changes are merged." }
+        p.notice role="alert" {
+            @if form.winner.is_some() { "Something changed after you chose, so nothing was done. " }
+            "Somebody else has changed the same fields. Choose whose values they get; all other changes are merged."
+        }
         h3 { "Theirs (−) and yours (+)" }
         (widgets::diff(fields))
     };
@@ -127,7 +130,8 @@ fn conflict(form: &Form, Conflicts(fields): &Conflicts) -> Markup {
 }
 
 /// The browser requests the next round for as long as it shows `#draining`.
-pub fn drain_progress(form: &Form, Remaining { blocked, terminating, unconfirmed }: &Remaining) -> Markup {
+pub fn drain_progress(form: &Form, remaining: &Remaining, may_delete: &dyn Fn(&Eviction) -> bool) -> Markup {
+    let Remaining { blocked, terminating, unconfirmed } = remaining;
     let start = |action: Action, resource: &str, namespace: &str, name: &str| json!({"action": action, "resource": resource, "namespace": namespace, "name": name, "context": form.context});
     // In another tab, since the drain needs this one.
     let link = |segments: &[&str], namespace: &str, label: &str| {
@@ -145,14 +149,16 @@ pub fn drain_progress(form: &Form, Remaining { blocked, terminating, unconfirmed
         }
         @if !blocked.is_empty() {
             h3 { "Not evicted yet" }
-            p.muted { "The drain keeps trying. Add replicas or relax the budget, or delete a pod in spite of its budget and drain again." }
+            p.muted { "The drain keeps trying. If a budget refuses, add replicas, relax the budget, or delete the pod in spite of it." }
             ul.rows #blocked {
                 @for (pod, refusal) in blocked {
                     li id=(pod.uid) {
                         div.line {
                             (pod_link(pod))
                             span.end { (link(&["resources", "poddisruptionbudgets.policy"], &pod.namespace, "Budgets")) }
-                            button.danger type="button" data-action=(start(Action::Delete, "pods", &pod.namespace, &pod.name)) { "Delete" }
+                            @if may_delete(pod) {
+                                button.danger type="button" data-action=(start(Action::Delete, "pods", &pod.namespace, &pod.name)) { "Delete" }
+                            }
                         }
                         (refusal)
                     }

@@ -73,7 +73,7 @@ pub async fn run_round(client: &Client, node: &str, confirmed: &[String]) -> Res
         } else {
             match evict(client, &pod).await {
                 Ok(()) => remaining.terminating.push(pod),
-                Err(refusal) if refusal.has_code(404) => {}
+                // Also a 404, which a webhook or a proxy may have sent. Only the next round's list shows that the pod is gone.
                 Err(refusal) => remaining.blocked.push((pod, refusal)),
             }
         }
@@ -88,4 +88,33 @@ async fn evict(client: &Client, Eviction { namespace, name, uid, .. }: &Eviction
         "deleteOptions": {"preconditions": {"uid": uid}},
     });
     api::write(client, Method::POST, &path, &eviction).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{Request, Response};
+    use kube::client::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_round_evicts_only_confirmed_pods_and_a_404_removes_none() {
+        let server = tower::service_fn(async |request: Request<Body>| {
+            let pod = |name: &str| json!({"metadata": {"namespace": "team", "name": name, "uid": name}});
+            let (status, body) = match request.uri().path() {
+                "/api/v1/nodes/node" => (200, json!({"spec": {"unschedulable": true}})),
+                "/api/v1/pods" => (200, json!({"items": [pod("old"), pod("new")]})),
+                "/api/v1/namespaces/team/pods/old/eviction" => {
+                    (404, json!({"message": "denied by a webhook"}))
+                }
+                path => panic!("a request for {path}"),
+            };
+            Response::builder().status(status).body(Body::from(body.to_string().into_bytes()))
+        });
+
+        let round = run_round(&Client::new(server, "default"), "node", &["old".to_owned()]).await;
+        let Remaining { blocked, unconfirmed, .. } = round.expect("a round");
+        assert_eq!(Vec::from_iter(blocked.iter().map(|(pod, _)| &pod.name)), ["old"]);
+        assert_eq!(Vec::from_iter(unconfirmed.iter().map(|pod| &pod.name)), ["new"]);
+    }
 }

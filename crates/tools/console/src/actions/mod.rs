@@ -25,8 +25,9 @@ use serde_json::{Value, json};
 use why::{Text, text};
 
 pub use self::buttons::{RowActions, button, create_button, remedy_button, selection_buttons};
+use self::drain::Eviction;
 pub use self::forecast::Forecaster;
-use self::merge::Side;
+use self::merge::{Conflicts, Side};
 use self::plan::{Executed, Plan};
 use crate::api::{self, Unavailable};
 use crate::cluster::discovery::ObjectRef;
@@ -228,7 +229,10 @@ pub struct Form {
     /// The revisions that a rollback can restore.
     #[serde(default)]
     revisions: Vec<rollback::Choice>,
-    /// Whose values win in a conflict.
+    /// A hash of the conflicts that the user saw.
+    #[serde(default)]
+    conflicts: String,
+    /// Whose values win in those.
     #[serde(default)]
     winner: Option<Side>,
     /// The UIDs of the pods that a running drain evicts.
@@ -297,7 +301,12 @@ pub async fn submit(cluster: &Cluster, mut form: Form) -> Value {
             json!({"done": message, "page": page.map(|page| page.with("context", &form.context).to_string())})
         }
         Ok(Reply::Dialog(dialog)) => json!({"dialog": dialog.0, "form": form}),
-        Err(error) => json!({"dialog": dialogs::failure(&form, &error).0, "form": form}),
+        Err(error) => {
+            if let Some(Conflicts { fingerprint, .. }) = error.downcast_ref() {
+                form.conflicts = fingerprint.clone();
+            }
+            json!({"dialog": dialogs::failure(&form, &error).0, "form": form})
+        }
     }
 }
 
@@ -465,5 +474,11 @@ async fn follow_drain(cluster: &Cluster, node: &ObjectRef, form: &Form) -> Resul
     if remaining.blocked.is_empty() && remaining.terminating.is_empty() && remaining.unconfirmed.is_empty() {
         return Ok(Reply::Done { message: report(Action::Drain, node, None), page: None });
     }
-    Ok(Reply::Dialog(dialogs::drain_progress(form, &remaining)))
+
+    let pods = cluster.resource("pods")?;
+    let may_delete = |pod: &Eviction| {
+        let allowed = cluster.is_allowed("delete", &ObjectRef::new(&pods, &pod.namespace, &pod.name), "");
+        allowed == Ok(true)
+    };
+    Ok(Reply::Dialog(dialogs::drain_progress(form, &remaining, &may_delete)))
 }

@@ -11,7 +11,9 @@ use why::{Quoted, Text, text};
 
 use super::drain::{self, Eviction};
 use super::merge::{Conflicts, Side, merge};
-use super::{Action, Form, MAX_ATTEMPTS, consequences, is_conflict, outcome, patch, rollback, secret_text};
+use super::{
+    Action, Form, MAX_ATTEMPTS, consequences, fingerprint, is_conflict, outcome, patch, rollback, secret_text,
+};
 use crate::api;
 use crate::cluster::discovery::ObjectRef;
 use crate::cluster::forward::{self, Ports};
@@ -434,15 +436,23 @@ impl Planner<'_> {
         Ok(self.json_patch(operations, false))
     }
 
-    /// The current object with the change from `old` to `new`. Fails with [`Conflicts`] until the user has chosen a side.
+    /// The current object with the change from `old` to `new`. Fails with [`Conflicts`] until the user has chosen a side
+    /// for exactly those.
     fn rebase(&self, old: &Value, new: &Value, is_confidential: bool) -> Result<Value> {
         let [mine, theirs] = [Side::Mine, Side::Theirs].map(|winner| merge(old, new, &self.current, winner));
+        if mine == theirs {
+            return Ok(mine);
+        }
+
+        let both_ways = json!([patch::operations(&theirs, &mine), patch::operations(&mine, &theirs)]);
+        let fingerprint = fingerprint(self.cluster, &both_ways.to_string());
         match self.form.winner {
-            Some(Side::Theirs) => Ok(theirs),
-            None if mine != theirs => {
-                Err(Conflicts(shown_changes(self.target, &theirs, &mine, is_confidential)).into())
+            Some(Side::Mine) if self.form.conflicts == fingerprint => Ok(mine),
+            Some(Side::Theirs) if self.form.conflicts == fingerprint => Ok(theirs),
+            _ => {
+                let fields = shown_changes(self.target, &theirs, &mine, is_confidential);
+                Err(Conflicts { fields, fingerprint }.into())
             }
-            _ => Ok(mine),
         }
     }
 

@@ -23,7 +23,9 @@ use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::shell::ShellCommand;
+use http::Method;
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use why::Session;
@@ -38,7 +40,7 @@ use self::sessions::Sessions;
 use self::shell::ContainerState;
 use self::usage::UsageHistory;
 use self::watches::{Listing, Watches};
-use crate::api::Unavailable;
+use crate::api::{self, Unavailable};
 use crate::containment;
 
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
@@ -167,6 +169,33 @@ impl Cluster {
     pub fn health(&self) -> Loaded<String> {
         let client = self.session.client.clone();
         self.lookups.get("health", Freshness::seconds(5), async move { Ok(why::read_health(&client).await?) })
+    }
+
+    /// Creates a review, which stores nothing.
+    pub fn review(&self, group: &str, kind: &str, spec: Option<Value>) -> Loaded<Value> {
+        let client = self.session.client.clone();
+        let path = format!("/apis/{group}/v1/{}s", kind.to_lowercase());
+        let mut review = json!({"apiVersion": format!("{group}/v1"), "kind": kind});
+        if let Some(spec) = spec {
+            review["spec"] = spec;
+        }
+
+        self.lookups.get(&review.to_string(), Freshness::seconds(30), async move {
+            api::write(&client, Method::POST, &path, &review).await
+        })
+    }
+
+    pub fn is_allowed(&self, verb: &str, target: &ObjectRef, subresource: &str) -> Result<bool, Unavailable> {
+        let Resource { group, plural, id, .. } = &*target.resource;
+        // Requests for a Namespace are authorized as requests in it.
+        let namespace = if id == "namespaces" { &target.name } else { &target.namespace };
+        let spec = json!({"resourceAttributes": {
+            "verb": verb, "group": group, "resource": plural, "subresource": subresource,
+            "namespace": namespace, "name": target.name,
+        }});
+
+        let review = self.review("authorization.k8s.io", "SelfSubjectAccessReview", Some(spec))?;
+        Ok(review["status"]["allowed"] == true)
     }
 
     /// A resource by its [`Resource::id`].

@@ -31,7 +31,7 @@ const MAX_NAMESPACE_OPTIONS: usize = 500;
 
 pub fn frame(view: &View<'_>, content: Markup) -> Markup {
     let version = view.server_version();
-    let identity = view.review("authentication.k8s.io", "SelfSubjectReview", None);
+    let identity = view.track(view.cluster.review("authentication.k8s.io", "SelfSubjectReview", None));
     let outage =
         version.as_ref().err().filter(|problem| **problem != Unavailable::Loading && !problem.has_code(403));
     // Watches stay open without a quorum, so nothing else would show that the page no longer changes.

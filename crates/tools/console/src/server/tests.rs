@@ -332,6 +332,22 @@ async fn a_local_volume_shows_its_state_in_the_list_and_on_its_page() {
     assert!(!page.contains("<b id"), "{page}");
 }
 
+#[tokio::test]
+async fn the_timeline_names_a_server_whose_changes_it_lacks() {
+    let cluster = start_cluster_with(|target| {
+        if target.get("history").is_empty() {
+            return respond_as_api_server(&[pod("web", "{}"), pod("db", "{}")], target);
+        }
+        let missing = json!([{"server": "two", "reason": "it does not respond"}]);
+        let history =
+            json!({"kind": "History", "items": [], "complete": true, "shared": true, "missing": missing});
+        http::Response::new(history.to_string().into_bytes().into())
+    });
+
+    let page = render_with(&cluster, "/timeline?kind=pods", "it does not respond").await;
+    assert_eq!(page.matches("Changes are missing that were made through server two").count(), 1, "{page}");
+}
+
 /// Renders a page until it has loaded this text.
 async fn render_with(cluster: &Arc<Cluster>, path: &str, text: &str) -> String {
     let mut changes = cluster.background.subscribe();

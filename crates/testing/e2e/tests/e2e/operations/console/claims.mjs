@@ -262,6 +262,23 @@ describe('there is a way forward', () => {
     kubectl('delete service front');
   });
 
+  test('a choice does not decide a conflict that came after it', async () => {
+    patch('configmap/filler-102', { data: { first: 'start', second: 'start' } });
+    await visit(page, '/resources/configmaps/shop/filler-102');
+    await press('Edit');
+    await see(page, 'textarea');
+    patch('configmap/filler-102', { data: { first: 'theirs' } });
+    await edit(/start/g, 'mine');
+    await see(page, '#dialog .diff', 'data.firsttheirsmine');
+
+    patch('configmap/filler-102', { data: { second: 'theirs' } });
+    await press('Keep theirs', '#dialog');
+    await see(page, '#dialog:has([value=UseMine]) .diff', 'data.secondtheirsmine');
+    await press('Use mine', '#dialog');
+    await confirm('kubectl patch');
+    assert.equal(field('configmap/filler-102', '.data.first} {.data.second'), 'mine mine');
+  });
+
   test('a revert of a field that has changed again offers the same choice', async () => {
     for (const size of ['small', 'medium', 'large']) patch('configmap/filler-101', { data: { size } });
     await visit(page, '/resources/configmaps/shop/filler-101?tab=timeline');
@@ -302,11 +319,16 @@ describe('there is a way forward', () => {
   });
 
   test('a copied command works in another directory', async () => {
-    const tab = await openPage(await startConsole(['--no-browser', '--kubeconfig', relative('.', KUBECONFIG)]));
-    await visit(tab, '/resources/configmaps/shop/filler-100');
-    await tab.click('#actions :text("Delete")');
-    assert.match(shell(`cd / && ${await tab.getAttribute('#dialog [data-copy]', 'data-copy')} --dry-run=server`), /deleted/);
-    await tab.close();
+    const file = relative('.', KUBECONFIG);
+    for (const [flags, env] of [[['--kubeconfig', file], {}], [[], { KUBECONFIG: file }]]) {
+      const tab = await openPage(await startConsole(['--no-browser', ...flags], env));
+      await visit(tab, '/resources/configmaps/shop/filler-100');
+      await tab.click('#actions :text("Delete")');
+      const command = await tab.getAttribute('#dialog [data-copy]', 'data-copy');
+      assert.ok(command.includes(`--kubeconfig=${KUBECONFIG}`), command);
+      assert.match(shell(`cd / && ${command} --dry-run=server`), /deleted/);
+      await tab.close();
+    }
   });
 
   test('a shell keeps the keyboard after a selection, and exit is no error', async () => {
@@ -383,5 +405,41 @@ describe('there is a way forward', () => {
     kubectl('delete pdb keep-web');
     await see(page, '#toast', 'Drain Node node-1: done');
     assert.equal(field('pods --field-selector=spec.nodeName=node-1', '.items[*].metadata.name'), '');
+  });
+
+  test('a drain offers to delete a pod to those who may, and goes on after that', async () => {
+    for (const name of ['kept', 'spare']) {
+      create(core('Pod', name, { metadata: { name, labels: { app: 'kept' } }, spec: { ...podSpec(), nodeName: 'node-1' } }));
+    }
+    kubectl('wait --for=condition=Ready pod/kept pod/spare --timeout=60s');
+    kubectl('create pdb kept --selector=app=kept --min-available=2');
+    kubectl('create serviceaccount drainer');
+    const rules = [
+      { apiGroups: ['*'], resources: ['*'], verbs: ['get', 'list', 'watch'] },
+      { apiGroups: [''], resources: ['nodes', 'pods/eviction'], verbs: ['patch', 'create'] },
+      { apiGroups: [''], resources: ['pods'], resourceNames: ['spare'], verbs: ['delete'] },
+    ];
+    create({ apiVersion: 'rbac.authorization.k8s.io/v1', kind: 'ClusterRole', metadata: { name: 'drainer' }, rules });
+    kubectl('create clusterrolebinding drainer --clusterrole=drainer --serviceaccount=shop:drainer');
+
+    const drainer = await openConsoleAs('drainer');
+    await visit(drainer, '/resources/nodes/node-1');
+    await drainer.click('#actions :text("Drain")');
+    await see(drainer, '#dialog [value=Confirm]');
+    // What has been sent cannot be cancelled, so the dialog comes back and its rounds go on.
+    const escapeMeanwhile = (route) => drainer.keyboard.press('Escape').then(() => route.continue());
+    await drainer.route('**/data/action', escapeMeanwhile, { times: 1 });
+    await drainer.click('#dialog [value=Confirm]');
+    await see(drainer, '#blocked li:has(button)', 'shop/spare');
+    await see(drainer, '#blocked li:not(:has(button))', 'shop/kept');
+
+    await drainer.click('#blocked button');
+    await drainer.click('#dialog :text("Cancel")');
+    await drainer.click('#blocked button');
+    await drainer.click('#dialog [value=Confirm]');
+    await see(drainer, '#draining', 'Waiting for 1 pod.');
+    kubectl('delete pdb kept');
+    await see(drainer, '#toast', 'Drain Node node-1: done');
+    await drainer.close();
   });
 });

@@ -74,7 +74,7 @@ pub async fn run(context: Context, mut config: Config) -> Result<()> {
         config,
         addons: BTreeMap::new(),
         reported: BTreeMap::new(),
-        directory_errors: Vec::new(),
+        directory_errors: (Vec::new(), Instant::now()),
     };
     context.shutdown.run_until_cancelled(controller.run()).await;
     Ok(())
@@ -99,7 +99,8 @@ struct Controller {
     has_disabled_objects: bool,
     /// The last outcome that was reported for each file, and when.
     reported: BTreeMap<String, (Vec<Problem>, Instant)>,
-    directory_errors: Vec<String>,
+    /// The same for the directory.
+    directory_errors: (Vec<String>, Instant),
 }
 
 impl Controller {
@@ -165,16 +166,7 @@ impl Controller {
         let listing = small_code::spawn_blocking(move || Listing::read(&directory)).await;
         let Listing { mut files, errors, .. } = listing.expect("listing a directory does not panic");
 
-        for error in errors.iter().filter(|error| !self.directory_errors.contains(error)) {
-            tracing::error!(error, "cannot read a manifest");
-            self.events.event(
-                &record::event_subject("manifests"),
-                EventType::Warning,
-                "ReadManifestFailed",
-                error,
-            );
-        }
-        self.directory_errors = errors;
+        self.report_directory_errors(errors);
 
         files.retain(|name, _| !self.is_disabled(name));
         self.addons.retain(|name, _| files.contains_key(name));
@@ -306,6 +298,29 @@ impl Controller {
                 .context("cannot remove traefik.yaml")?;
         }
         Ok(())
+    }
+
+    /// Repeats the errors for as long as they last, since events expire, and marks their end.
+    fn report_directory_errors(&mut self, errors: Vec<String>) {
+        let (known, reported_at) = &self.directory_errors;
+        if *known == errors && (errors.is_empty() || reported_at.elapsed() < REPORT_INTERVAL) {
+            return;
+        }
+
+        let subject = record::event_subject("manifests");
+        for error in &errors {
+            tracing::error!(error, "cannot read a manifest");
+            self.events.event(&subject, EventType::Warning, "ReadManifestFailed", error);
+        }
+        if errors.is_empty() {
+            self.events.event(
+                &subject,
+                EventType::Normal,
+                "ReadManifests",
+                "All manifests can be read again",
+            );
+        }
+        self.directory_errors = (errors, Instant::now());
     }
 
     /// Logs each file's outcome and records it as events, when it has changed.

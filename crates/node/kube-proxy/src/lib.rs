@@ -404,6 +404,10 @@ impl Proxy {
                     drain(&mut monitor);
                 }
                 () = sleep_until_deadline(retry) => self.invalidate(),
+                () = sleep_until_deadline(self.conflicts.next_repetition()) => {
+                    self.conflicts.repeat();
+                    continue;
+                }
                 () = sleep_until_deadline(next_scan) => {
                     if let Some(programs) = &mut self.host_programs {
                         tracker.mark_changed(programs.scan(&tracker.protected_ports().listeners).await);

@@ -10,13 +10,14 @@ use std::time::Duration;
 use api_client::api::Object;
 use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::Informer;
+use api_client::problem::{Problem, ProblemReporter, REPEAT_INTERVAL};
 use api_client::{Api, Context};
 use host::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
 use offload::PathExt;
 use tokio::sync::{Notify, mpsc, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use transport::retry::Backoff;
 
 use crate::gate::{EnforcementStatus, StartGate};
@@ -36,6 +37,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const ACCESS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most characters of an error that are reported: `nft` repeats the rejected rules.
 const ERROR_LIMIT: usize = 500;
+
+/// A node does not enforce the policies as they are written. The warnings about one policy have the same reason.
+pub const DEGRADED: Problem =
+    Problem { reason: "NetworkPolicyDegraded", resolved_reason: "NetworkPolicyEnforced" };
 
 /// The controller's settings.
 #[derive(Clone, Debug)]
@@ -70,9 +75,13 @@ pub struct Controller {
     status: watch::Sender<EnforcementStatus>,
     test_addresses: watch::Sender<Vec<IpAddr>>,
     recorder: Recorder,
-    /// The warnings of the previous pass, by object UID. They are not repeated.
+    problem: ProblemReporter,
+    /// The warnings of the previous pass, by the UID of their policy. They are not logged again.
     reported: BTreeSet<(Option<String>, String)>,
-    warnings: Vec<(ObjectReference, String)>,
+    /// When the events about policies were last repeated.
+    repeated_at: Instant,
+    /// The warnings of this pass, about a policy or else the node.
+    warnings: Vec<(Option<ObjectReference>, String)>,
 }
 
 impl Controller {
@@ -85,9 +94,11 @@ impl Controller {
             owners.get_or_insert_with(AddressOwners::new);
         }
 
+        let recorder = Recorder::new(&context, "network-policy", Some(config.node_name.clone()));
         Ok(Self {
             status: watch::Sender::new(EnforcementStatus { policy_revision: 0, owners, error: None }),
-            recorder: Recorder::new(&context, "network-policy", Some(config.node_name.clone())),
+            problem: ProblemReporter::new(&context, recorder.clone(), &config.node_name, DEGRADED),
+            recorder,
             needs_repair: table.owners.is_some(),
             needs_plan: true,
             is_forbidden: kernel::has_forbidden_marker().await?,
@@ -100,6 +111,7 @@ impl Controller {
             changed: Arc::default(),
             test_addresses: watch::Sender::default(),
             reported: BTreeSet::new(),
+            repeated_at: Instant::now(),
             warnings: Vec::new(),
         })
     }
@@ -226,7 +238,8 @@ impl Controller {
         let Some((revision, plan)) = &mut self.plan else { return Ok(()) };
         let revision = *revision;
         plan.test_addresses = self.test_addresses.borrow().clone();
-        self.warnings.extend(plan.warnings.iter().map(|(policy, text)| (reference(&**policy), text.clone())));
+        self.warnings
+            .extend(plan.warnings.iter().map(|(policy, text)| (Some(reference(&**policy)), text.clone())));
         self.table.apply(plan, self.config.bridge, bridge_filtering.is_err()).await?;
         self.publish(revision);
         self.clear_forbidden().await
@@ -303,27 +316,38 @@ impl Controller {
     }
 
     fn warn(&mut self, message: String) {
-        let name = Some(self.config.node_name.clone());
-        let node =
-            ObjectReference { kind: Some("Node".to_owned()), uid: name.clone(), name, ..Default::default() };
-        self.warnings.push((node, message));
+        self.warnings.push((None, message));
     }
 
+    /// Events expire, so they are repeated for as long as their cause lasts.
     fn report_warnings(&mut self) {
-        let before = std::mem::take(&mut self.reported);
-        for (object, message) in self.warnings.drain(..) {
-            let key = (object.uid.clone(), message.clone());
-            if !before.contains(&key) && !self.reported.contains(&key) {
-                tracing::error!(
-                    kind = object.kind,
-                    namespace = object.namespace,
-                    name = object.name,
-                    "{message}"
-                );
-                self.recorder.event(&object, EventType::Warning, "NetworkPolicyDegraded", message);
-            }
-            self.reported.insert(key);
+        let is_repetition = self.repeated_at.elapsed() >= REPEAT_INTERVAL;
+        if is_repetition {
+            self.repeated_at = Instant::now();
         }
+
+        let before = std::mem::take(&mut self.reported);
+        let mut of_node = Vec::new();
+        for (policy, message) in self.warnings.drain(..) {
+            let key = (policy.as_ref().and_then(|policy| policy.uid.clone()), message.clone());
+            let is_new = !before.contains(&key);
+            if !self.reported.insert(key) {
+                continue;
+            }
+
+            if is_new {
+                let ObjectReference { namespace, name, .. } = policy.clone().unwrap_or_default();
+                tracing::error!(namespace, policy = name, "{message}");
+            }
+            match policy {
+                Some(policy) if is_new || is_repetition => {
+                    self.recorder.event(&policy, EventType::Warning, DEGRADED.reason, message);
+                }
+                Some(_) => {}
+                None => of_node.push(message),
+            }
+        }
+        self.problem.set(if of_node.is_empty() { None } else { Some(of_node.join("; ")) });
     }
 }
 

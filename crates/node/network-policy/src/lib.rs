@@ -16,7 +16,7 @@ mod script;
 mod self_test;
 mod sources;
 
-pub use controller::{Config, Controller};
+pub use controller::{Config, Controller, DEGRADED};
 pub use gate::{RulesPending, StartGate};
 pub use kernel::{BRIDGE_SYSCTLS, Error};
 pub use script::TABLE;

@@ -261,6 +261,19 @@ async fn the_update_strategy_follows_the_file() {
 }
 
 #[tokio::test]
+async fn the_end_of_an_error_in_the_directory_is_reported() {
+    let cluster = Cluster::new().await;
+    for file in ["s/a.yaml", "s/a.yml"] {
+        cluster.write(file, &maps(&["twice"], "one"));
+    }
+    let _server = cluster.start("s", &[], None);
+    cluster.event("has the same add-on name").await;
+
+    cluster.write("s/a.yml.skip", "");
+    cluster.event("All manifests can be read again").await;
+}
+
+#[tokio::test]
 async fn controllers_keep_what_they_change_or_remove() {
     let cluster = Cluster::new().await;
     let job = |image: &str| {

@@ -247,6 +247,7 @@ async fn a_node_that_cannot_list_policies_starts_no_new_pod() {
     for gate in [&site.gate, &StartGate::standalone()] {
         site.start_new(gate, TIMEOUT).await.unwrap();
     }
+    site.expect_event(network_policy::DEGRADED.resolved_reason).await;
 
     // The cluster may have got its first policy since the last list.
     site.api.0.send_modify(|state| state.failure = Some(503));

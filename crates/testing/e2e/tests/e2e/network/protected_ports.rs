@@ -94,6 +94,10 @@ fn a_console_keeps_its_port_from_a_later_service(cluster: &Cluster) {
     let console = cluster.process("console --port 800[1]").expect("the console runs");
     cluster.kill_process(&console);
     wait_for_pod(cluster, "127.0.0.1", 8001);
+
+    expose(cluster, "later", "type: ClusterIP", "port: 8001");
+    let events = "events --field-selector involvedObject.name=later";
+    cluster.wait_for(60, events, ".items[*].reason", |reasons| reasons.contains("PortConflictEnded"));
 }
 
 fn only_root_takes_a_port_that_is_served(cluster: &Cluster) {

@@ -79,7 +79,7 @@ pub use aggregation::ProxyClient;
 pub use authn::front_proxy::RequestHeader;
 pub use authn::{ClientCertificate, PeerCertificate};
 pub use authz::rules::lost_permissions;
-pub use computed::Explain;
+pub use computed::{Computed, Explain};
 pub use config::Config;
 pub use error::StartError;
 pub use foreign::Foreign;

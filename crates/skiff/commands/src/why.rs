@@ -1,11 +1,10 @@
 //! `kubectl get why`, which reads the cluster with the caller's own permissions.
 
 use api_machinery::status::{ApiError, Reason};
-use apiserver::Explain;
+use apiserver::{Computed, Explain};
 use futures::future::BoxFuture;
 use kube::Client;
-use serde_json::Value;
-use why::{Error, ObjectQuery, explain_object, explain_unhealthy};
+use why::{Error, ObjectQuery, Unseen, explain_object, explain_unhealthy, merge_forbidden};
 
 /// Serves `kubectl get why`.
 #[derive(Debug)]
@@ -17,22 +16,33 @@ impl Explain for Explainer {
         client: Client,
         namespace: &'a str,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Value>, ApiError>> {
+    ) -> BoxFuture<'a, Result<Computed, ApiError>> {
         Box::pin(async move { explain_by_name(&client, namespace, name).await.map_err(to_api_error) })
     }
 }
 
-async fn explain_by_name(client: &Client, namespace: &str, name: &str) -> Result<Vec<Value>, Error> {
+async fn explain_by_name(client: &Client, namespace: &str, name: &str) -> Result<Computed, Error> {
     if let Some((kind, object)) = name.split_once('.') {
         let query = ObjectQuery { kind: kind.to_owned(), name: object.to_owned() };
-        return Ok(vec![explain_object(client, namespace, &query).await?.to_object(namespace)]);
+        let explanation = explain_object(client, namespace, &query).await?;
+        let objects = vec![explanation.to_object(namespace)];
+        return Ok(Computed { objects, warnings: describe_unseen(&explanation.unseen) });
     }
     if !name.is_empty() {
         return Err(Error::Malformed(name.to_owned()));
     }
 
-    let found = explain_unhealthy(client, Some(namespace).filter(|namespace| !namespace.is_empty())).await?;
-    Ok(found.iter().map(|(namespace, explanation)| explanation.to_object(namespace)).collect())
+    let scope = if namespace.is_empty() { None } else { Some(namespace) };
+    let (found, unseen) = explain_unhealthy(client, scope).await?;
+    // A list of one namespace would drop the rows of Nodes, unless they are in it.
+    let objects = found.iter().map(|one| one.to_object(scope.unwrap_or(&one.namespace))).collect();
+    Ok(Computed { objects, warnings: describe_unseen(&unseen) })
+}
+
+/// Without these warnings, an empty list or a row without a cause would say that all is well.
+fn describe_unseen(unseen: &[Unseen]) -> Vec<String> {
+    let entries = merge_forbidden(unseen);
+    entries.iter().map(|entry| format!("this may be incomplete: could not list {}", entry.line())).collect()
 }
 
 /// Passes on the API errors of the requests that were made for the caller.

@@ -18,11 +18,10 @@ use crate::explanation::{Cause, Explanation, PROBLEM};
 use crate::lasting_problems::{self, LastingProblem};
 use crate::reader;
 use crate::requests::{self, Error};
+use crate::snapshot::ClusterSnapshot;
 use crate::text::{Quoted, Text};
 use crate::unseen::Unseen;
 
-/// Events about nodes are in the default namespace.
-const NODE_EVENTS: &str = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.kind%3DNode";
 const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// The start of the line of the store's health check, whatever the store is.
 const STORE_CHECK: &str = "etcd ";
@@ -64,7 +63,8 @@ pub async fn problems(
     }
 
     let mut by_node = BTreeMap::<String, Vec<Cause>>::new();
-    for (path, what) in [(NODE_EVENTS, "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
+    let events = node_events();
+    for (path, what) in [(events.path(), "the events of nodes"), (NODE_LEASES, "the Leases of nodes")] {
         let list = match requests::read(client, path).await {
             Ok(list) => list,
             Err(error) => {
@@ -73,7 +73,7 @@ pub async fn problems(
             }
         };
         let items = list["items"].array_or_empty();
-        let causes = if path == NODE_EVENTS { lasting_problems(items, now) } else { wrong_clocks(items) };
+        let causes = if path == events.path() { lasting_problems(items, now) } else { wrong_clocks(items) };
         for (node, cause) in causes {
             by_node.entry(node.to_owned()).or_default().push(cause);
         }
@@ -91,6 +91,21 @@ pub async fn problems(
 
     found.extend(by_node.into_iter().filter_map(|(node, causes)| explanation("Node", &node, causes)));
     found
+}
+
+/// Events about nodes are in the default namespace.
+fn node_events() -> Request {
+    Request::list("v1/events", "default").with("fieldSelector", "involvedObject.kind=Node")
+}
+
+/// The nodes that do not enforce NetworkPolicies as they are written, with the reason.
+pub fn degraded_policies(snapshot: &ClusterSnapshot) -> Vec<(String, Cause)> {
+    let reasons = [network_policy::DEGRADED.reason, network_policy::DEGRADED.resolved_reason];
+    let list = snapshot.evidence.get(node_events()).unwrap_or_default();
+    let events =
+        list.array_field("items").iter().filter(|event| reasons.contains(&event.str_field("reason")));
+    let found = lasting_problems(events, snapshot.now);
+    found.into_iter().map(|(node, cause)| (node.to_owned(), cause)).collect()
 }
 
 /// Servers and nodes renew their own certificates, but none outlasts the CA, which only an administrator replaces.
@@ -172,7 +187,10 @@ fn timestamp(value: &Value) -> Option<Timestamp> {
 }
 
 /// The problems whose warning is still being repeated, with their nodes.
-fn lasting_problems(events: &[Value], now: Timestamp) -> Vec<(&str, Cause)> {
+fn lasting_problems<'a>(
+    events: impl IntoIterator<Item = &'a Value>,
+    now: Timestamp,
+) -> Vec<(&'a str, Cause)> {
     // An event's time has whole seconds, and a problem can begin or end within one.
     let revision = |event: &Value| event["metadata"]["resourceVersion"].str_or_empty().parse::<u64>().ok();
 

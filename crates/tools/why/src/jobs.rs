@@ -1,7 +1,10 @@
 //! Explains Jobs and CronJobs.
 
+use std::sync::Arc;
+
 use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
+use k8s_openapi::api::core::v1::Pod;
 use pod_rules::status;
 use serde_json::{Value, json};
 use small_code::StableSort;
@@ -17,6 +20,11 @@ use crate::subject::{PodSubject, START_SECONDS};
 use crate::text::Quoted;
 use crate::workloads::{self, number_at};
 use crate::{pods, schedules, sources};
+
+/// So many failed pods of a Job are no problem yet, if it tries again.
+const TOLERATED_FAILURES: i64 = 2;
+/// The controller's backoff after that many is 20 seconds.
+const MAX_RETRY_SECONDS: i64 = 120;
 
 fn suspension(object: &Value) -> Cause {
     let resume = remedy::patch(object, &json!({"spec": {"suspend": false}}));
@@ -63,7 +71,8 @@ pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
         return (state, vec![Cause::new("its parallelism is 0, so it starts no pods").note()]);
     }
     if !pods.iter().any(status::is_active) {
-        return (state, workloads::unavailability_causes(snapshot, job, 1));
+        let causes = workloads::unavailability_causes(snapshot, job, 1);
+        return (state, excuse_first_failures(snapshot, job, &pods, causes));
     }
 
     // Retries are what a Job is for, as long as the next attempt gets further.
@@ -75,7 +84,29 @@ pub fn diagnose_job(snapshot: &ClusterSnapshot, job: &Value) -> Diagnosis {
 
     let mut causes = pods::problems(snapshot, &pods);
     causes.extend(running.as_ref().and_then(lingering_sidecar));
-    (state, causes)
+    (state, excuse_first_failures(snapshot, job, &pods, causes))
+}
+
+/// Turns the causes about a Job's first failed pods into notes, while the next attempt is under way or due.
+fn excuse_first_failures(
+    snapshot: &ClusterSnapshot,
+    job: &Value,
+    attempts: &[Arc<Pod>],
+    causes: Vec<Cause>,
+) -> Vec<Cause> {
+    let failed = Vec::from_iter(attempts.iter().filter(|pod| status::phase(*pod) == "Failed"));
+    let has_just_failed = |pod: &&Arc<Pod>| {
+        let end = status::condition(*pod, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
+        end.is_some_and(|end| snapshot.now.as_second() - end.0.as_second() < MAX_RETRY_SECONDS)
+    };
+    let is_retried = attempts.iter().any(status::is_active) || failed.iter().any(has_just_failed);
+    if !is_retried || number_at(job, "/status/failed") > TOLERATED_FAILURES {
+        return causes;
+    }
+
+    let labels = Vec::from_iter(failed.iter().map(|pod| pods::pod_label(pod)));
+    let is_of_failed_pod = |cause: &Cause| cause.objects.first().is_some_and(|pod| labels.contains(pod));
+    causes.into_iter().map(|cause| if is_of_failed_pod(&cause) { cause.note() } else { cause }).collect()
 }
 
 /// A pod completes only when all its containers have exited.

@@ -8,7 +8,12 @@ pub struct LastingProblem {
     pub fix: &'static str,
 }
 
-static LASTING_PROBLEMS: [LastingProblem; 8] = [
+static LASTING_PROBLEMS: [LastingProblem; 9] = [
+    LastingProblem {
+        problem: network_policy::DEGRADED,
+        what: "it cannot enforce NetworkPolicies as they are written",
+        fix: "Remove the cause that the message names. The node tries again every few seconds.",
+    },
     LastingProblem {
         problem: problem::POD_PIDS_EXHAUSTED,
         what: "its pods cannot start processes or threads",

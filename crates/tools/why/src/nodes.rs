@@ -126,6 +126,11 @@ pub fn condition_cause(node: &Node, condition: &NodeCondition) -> Cause {
                 "The server keeps trying. On the node, read that log and run: skiff check-config",
             ))
         }
+        (kind @ node_problems::KUBELET_UNREACHABLE, _) => {
+            Cause::new(text!("a server reports {}: {}", kind, message)).fix(read_log(
+                "Check that the servers can reach the kubelet's port, and read the agent's log. Its pods keep running.",
+            ))
+        }
         (kind, _) if node_problems::ALL.contains(&kind) => {
             Cause::new(text!("it reports {}: {}", kind, message))
                 .fix(read_log("On the node, read the agent's log and run: skiff check-config"))

@@ -9,11 +9,12 @@ use pod_rules::status;
 use serde_json::Value;
 
 use crate::cause_kind::CauseKind;
+use crate::event_log::subject_uid;
 use crate::explanation::{Cause, has_kind};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 use crate::subject::PodSubject;
 use crate::text::Text;
-use crate::warnings::{count, subject_uid};
+use crate::warnings::count;
 
 pub const FIX: &str = "Raise resources.limits.memory, or reduce its memory use.";
 const REASON: &str = "OOMKilled";
@@ -54,7 +55,7 @@ impl Kills {
 
 /// The events of kills, each with the name of its container.
 fn events(snapshot: &ClusterSnapshot) -> impl Iterator<Item = (&Event, &str)> {
-    snapshot.events.iter().filter(|event| event.reason.as_deref() == Some(REASON)).filter_map(|event| {
+    snapshot.events.with_reason(REASON).filter_map(|event| {
         let (_, rest) = event.involved_object.field_path.as_deref()?.split_once('{')?;
         Some((event, rest.strip_suffix('}')?))
     })

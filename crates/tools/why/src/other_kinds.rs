@@ -13,6 +13,7 @@ use kube::Client;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
+use crate::event_log::{subject_key, subject_uid};
 use crate::reader::{self, BuiltInResource, ListableResource};
 use crate::requests::{self, Error};
 use crate::unseen::Unseen;
@@ -45,9 +46,7 @@ const BY_METADATA: [&str; 13] = [
 #[derive(Default)]
 pub struct Listing {
     pub objects: Vec<Value>,
-    /// The resources that the user may not list, in one entry.
-    pub forbidden: Option<Unseen>,
-    pub failures: Vec<Unseen>,
+    pub unseen: Vec<Unseen>,
 }
 
 enum Failure {
@@ -76,18 +75,16 @@ pub async fn list(
 ) -> Listing {
     let mut listing = Listing::default();
     let resources = reader::discover_listable(client).await.unwrap_or_else(|error| {
-        listing.failures.push(Unseen::failed("further kinds", &error));
+        listing.unseen.push(Unseen::failed("further kinds", &error));
         Vec::new()
     });
 
     let warned = events.iter().filter(|event| warnings::is_warning(event));
-    let warned =
-        warned.filter_map(|event| warnings::subject_uid(event).or(event.involved_object.name.as_deref()));
     let lister = Lister {
         client,
         namespace,
         resources: &resources,
-        warned: warned.collect_btree(),
+        warned: warned.map(subject_key).collect_btree(),
         max_bytes,
         bytes: 0.into(),
     };
@@ -110,11 +107,9 @@ pub async fn list(
             Some(Failure::Request(error)) if error.is_forbidden() => forbidden.push(plural),
             // Its CRD has just been deleted.
             Some(Failure::Request(error)) if error.is_not_found() => {}
-            Some(Failure::Request(error)) => {
-                listing.failures.push(Unseen::failed(text!("{}", plural), &error))
-            }
+            Some(Failure::Request(error)) => listing.unseen.push(Unseen::failed(text!("{}", plural), &error)),
             Some(Failure::TimedOut) => {
-                listing.failures.push(Unseen::because(text!("{}", plural), "the request timed out"))
+                listing.unseen.push(Unseen::because(text!("{}", plural), "the request timed out"))
             }
             Some(Failure::OverLimit) => left_out.push(plural),
             None => {}
@@ -122,11 +117,11 @@ pub async fn list(
     }
 
     if !forbidden.is_empty() {
-        listing.forbidden = Some(Unseen::because(similar::list(&forbidden), "forbidden"));
+        listing.unseen.push(Unseen::because(similar::list(&forbidden), "forbidden"));
     }
     if !left_out.is_empty() {
         let limit = text!("further kinds are read only up to {} MiB", max_bytes >> 20);
-        listing.failures.push(Unseen::because(text!("all {}", similar::list(&left_out)), limit));
+        listing.unseen.push(Unseen::because(text!("all {}", similar::list(&left_out)), limit));
     }
     add_unlisted_subjects(&mut listing.objects, events);
     listing
@@ -150,9 +145,7 @@ fn is_wanted(resource: &ListableResource, namespace: Option<&str>, known: &[Buil
 /// Skiff's components report on a manifest by the name of a ConfigMap, which need not exist.
 fn add_unlisted_subjects(objects: &mut Vec<Value>, events: &[Event]) {
     let mut unlisted = BTreeSet::new();
-    for event in
-        events.iter().filter(|event| warnings::is_warning(event) && warnings::subject_uid(event).is_none())
-    {
+    for event in events.iter().filter(|event| warnings::is_warning(event) && subject_uid(event).is_none()) {
         let subject = &event.involved_object;
         if let (Some("ConfigMap"), Some(name)) = (subject.kind.as_deref(), subject.name.as_deref()) {
             unlisted.insert((

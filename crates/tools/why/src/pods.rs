@@ -1,6 +1,6 @@
 //! Explains pods, from scheduling gates to failing probes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
@@ -233,23 +233,22 @@ fn behaviour_key(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<String> {
 }
 
 /// What sets a ready replica apart in the general rules: its conditions, and the reasons of its warnings.
-fn reports_key(pod: &Pod, warned: &BTreeMap<&str, BTreeSet<&str>>) -> String {
+fn reports_key(snapshot: &ClusterSnapshot, pod: &Pod) -> String {
     if !status::is_ready(pod) {
         return String::new();
     }
     let conditions = pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
     let conditions = conditions.map(|condition| format!("{}={} ", condition.type_, condition.status));
-    let reasons = warned.get(pod.metadata.uid.as_deref().unwrap_or_default());
+    let reasons = warnings::reasons_of_pod(snapshot, pod.metadata.uid.as_deref().unwrap_or_default());
     format!("{}{reasons:?}", conditions.collect::<String>())
 }
 
 pub fn problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause> {
-    let warned = if pods.len() > 1 { warnings::reasons_by_uid(snapshot) } else { BTreeMap::new() };
     let mut groups: Vec<Vec<&Pod>> = Vec::new();
     let mut positions = BTreeMap::new();
     for pod in pods.iter().filter(|pod| !status::is_deleting(pod)) {
         let position = match behaviour_key(snapshot, pod) {
-            Some(key) => *positions.entry(key + &reports_key(pod, &warned)).or_insert(groups.len()),
+            Some(key) => *positions.entry(key + &reports_key(snapshot, pod)).or_insert(groups.len()),
             None => groups.len(),
         };
         if position == groups.len() {

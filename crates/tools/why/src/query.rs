@@ -12,7 +12,6 @@ use pod_rules::status;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
-use crate::cause_kind::CauseKind;
 use crate::explanation::{Cause, Explanation, PROBLEM};
 use crate::follow::Follower;
 use crate::last_known::LastKnownReader;
@@ -156,44 +155,30 @@ async fn read_and_explain(
     Ok(explanation)
 }
 
-/// Explains the objects that have a problem, each with its namespace. All namespaces take as many requests as one, apart
-/// from the references that are followed.
+/// Like [`explain_problems`], within the limits of the API server, and from the last known state while the store is down.
+/// All namespaces take as many requests as one, apart from the references that are followed.
 ///
 /// # Errors
 /// A list request failed.
 pub fn explain_unhealthy<'a>(
     client: &'a Client,
     namespace: Option<&'a str>,
-) -> BoxFuture<'a, Result<Vec<(String, Explanation)>, Error>> {
+) -> BoxFuture<'a, Result<Problems, Error>> {
     Box::pin(list_unhealthy(client, namespace))
 }
 
-async fn list_unhealthy(
-    client: &Client,
-    namespace: Option<&str>,
-) -> Result<Vec<(String, Explanation)>, Error> {
+async fn list_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Problems, Error> {
     let source = LastKnownReader::new(client);
     let client = &metered(&source.client, MAX_COMMAND_BYTES);
-    let Found { explanations: mut found, mut unseen, unlisted } =
+    let Found { explanations: mut found, mut unseen } =
         find_unhealthy(client, namespace, MAX_OTHER_BYTES_IN_SERVER).await?;
-    match namespace {
-        Some(namespace) => found.retain(|explanation| explanation.namespace == namespace),
-        None => add_cluster_problems(&mut found, cluster::problems(client, None, &mut unseen).await),
-    }
 
-    // This list has no other place for what is missing from it.
-    let gaps = unlisted.iter().map(|gap| {
-        let cause = Cause::new(text!("this list lacks {}", gap.to_text()));
-        cause.of_kind(CauseKind::NotExamined).fix("Run `skiff why`, which has higher limits.")
-    });
-    for incomplete in source.staleness().into_iter().chain(gaps).filter_map(cluster::of_api_server) {
-        // A list of one namespace drops what is not in it.
-        let namespace = namespace.unwrap_or_default().to_owned();
-        add_cluster_problems(&mut found, vec![Explanation { namespace, ..incomplete }]);
-    }
+    let mut problems = cluster::problems(client, namespace, &mut unseen).await;
+    problems.extend(source.staleness().and_then(cluster::of_api_server));
+    add_cluster_problems(&mut found, problems);
 
     found.retain(Explanation::has_problem);
-    Ok(found.into_iter().map(|explanation| (explanation.namespace.clone(), explanation)).collect())
+    Ok((found, unseen))
 }
 
 /// What was found, and what could not be read.
@@ -262,8 +247,6 @@ struct Found {
     explanations: Vec<Explanation>,
     /// What could not be read.
     unseen: Vec<Unseen>,
-    /// Among that, the kinds that are missing although the user may list them.
-    unlisted: Vec<Unseen>,
 }
 
 fn add_new(known: &mut Vec<Unseen>, further: impl IntoIterator<Item = Unseen>) {
@@ -314,17 +297,18 @@ async fn find_unhealthy(
 
     let known = [&WORKLOADS[..], &REQUIRED, &OPTIONAL, &CLUSTER_SCOPED].concat();
     let others =
-        other_kinds::list(client, namespace, &known, &cluster_snapshot.events, max_other_bytes).await;
-    unseen.extend(others.forbidden.into_iter().chain(others.failures.iter().cloned()));
+        other_kinds::list(client, namespace, &known, cluster_snapshot.events.all(), max_other_bytes).await;
+    unseen.extend(others.unseen);
     all.extend(others.objects.into_iter().filter(|object| !helm_releases::is_unsettled(object)));
     all.extend(helm_releases::read_unsettled(client, namespace.unwrap_or_default(), &mut unseen).await);
 
     // The events about objects without a namespace are in some namespace all the same.
     let mut shared = cluster_snapshot.cluster_scoped();
-    let events = cluster_snapshot.events.iter();
-    shared.events.extend(
-        events.filter(|event| event.involved_object.namespace.as_ref().is_none_or(String::is_empty)).cloned(),
-    );
+    for event in cluster_snapshot.events.all() {
+        if event.involved_object.namespace.as_ref().is_none_or(String::is_empty) {
+            shared.events.push(event.clone());
+        }
+    }
     let snapshots = cluster_snapshot.split_by_namespace();
 
     let mut objects = Vec::new();
@@ -351,7 +335,7 @@ async fn find_unhealthy(
             || explanation.kind.ends_with("WebhookConfiguration");
         (Reverse(explanation.severity()), is_dependent)
     });
-    Ok(Found { explanations: found, unseen, unlisted: others.failures })
+    Ok(Found { explanations: found, unseen })
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.

@@ -23,7 +23,7 @@ use crate::sockets::{self, Port};
 use crate::subject::PodSubject;
 use crate::text::Text;
 use crate::unseen::Unseen;
-use crate::{gateways, ingresses, node_state, nodes, pruning, reader, refusals, rules, tls};
+use crate::{cluster, gateways, ingresses, node_state, nodes, pruning, reader, refusals, rules, tls};
 
 const FOREIGN_POLICIES: [(&str, &str); 4] = [
     ("Cilium", "cilium.io/v2/ciliumnetworkpolicies"),
@@ -36,8 +36,13 @@ const FOREIGN_POLICIES: [(&str, &str); 4] = [
 const NETWORK_CONDITIONS: [&str; 4] =
     ["Ready", "NetworkUnavailable", node_problems::POD_NETWORK_PROBLEM, node_problems::PACKET_RULES_PROBLEM];
 /// Those that do not concern the traffic of running pods.
-const HARMLESS_CONDITIONS: [&str; 4] =
-    ["DiskPressure", "MemoryPressure", "PIDPressure", node_problems::CONTAINER_PROBLEM];
+const HARMLESS_CONDITIONS: [&str; 5] = [
+    "DiskPressure",
+    "MemoryPressure",
+    "PIDPressure",
+    node_problems::CONTAINER_PROBLEM,
+    node_problems::KUBELET_UNREACHABLE,
+];
 
 /// The value of `--to`.
 enum Target {
@@ -171,6 +176,13 @@ fn consult_nodes(snapshot: &ClusterSnapshot, source: &Value, route: &mut Route) 
 
     let mut doubts = Vec::new();
     let names: BTreeSet<&str> = names.iter().map(String::as_str).collect_btree();
+    for (name, cause) in cluster::degraded_policies(snapshot) {
+        if names.contains(name.as_str()) {
+            let doubt = Cause::new(text!("node {} is on the way, and has a problem", name));
+            doubts.push(doubt.of_kind(CauseKind::NodeOnRoute).because(vec![cause]).note());
+        }
+    }
+
     for name in names {
         let Some(node) = node_named(snapshot, name) else { continue };
         for condition in node_state::problem_conditions(node).take(MAX_PARTS) {

@@ -291,7 +291,7 @@ pub async fn read_snapshot(
         services: list(scoped_api(client, namespace), "services", &mut unseen).await,
         slices: list(scoped_api(client, namespace), "endpointslices", &mut unseen).await,
         claims: into_arcs(list(scoped_api(client, namespace), "persistentvolumeclaims", &mut unseen).await),
-        events: list(scoped_api(client, namespace), "events", &mut unseen).await,
+        events: list(scoped_api(client, namespace), "events", &mut unseen).await.into(),
         classes: into_arcs(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
         nodes: into_arcs(list(Api::all(client.clone()), "nodes", &mut unseen).await),
         unseen,

@@ -6,16 +6,17 @@ use api_machinery::meta;
 use api_machinery::shell::ShellCommand;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::labels::{self, Labels};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::cause_kind::CauseKind;
 use crate::certificate;
 use crate::evidence::Request;
 use crate::explanation::Cause;
-use crate::remedy::{Action, Effect, Verb};
+use crate::remedy::{self, Action, Effect, Verb};
 use crate::snapshot::ClusterSnapshot;
 use crate::text::Text;
 
+const API_VERSION: &str = "admissionregistration.k8s.io/v1";
 /// The kind and resource of webhook configurations, and the command that deletes one.
 const CONFIGURATIONS: [(&str, &str, &str); 2] = [
     (
@@ -29,6 +30,26 @@ const CONFIGURATIONS: [(&str, &str, &str); 2] = [
         "kubectl delete validatingwebhookconfiguration",
     ),
 ];
+
+/// Why calls to a webhook fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Defect {
+    ExpiredAuthority,
+    /// Only this suggests that it was uninstalled.
+    MissingService,
+    NoEndpoint,
+}
+
+impl Defect {
+    fn to_text(self, service: &Value) -> Text {
+        let (namespace, name) = (service.str_field("namespace"), service.str_field("name"));
+        match self {
+            Self::ExpiredAuthority => "the CA in its caBundle has expired".into(),
+            Self::MissingService => text!("its Service {}/{} does not exist", namespace, name),
+            Self::NoEndpoint => text!("its Service {}/{} has no ready endpoint", namespace, name),
+        }
+    }
+}
 
 /// Revises the remedies in the explanation of `object`.
 pub fn revise(snapshot: &ClusterSnapshot, object: &Value, causes: &mut [Cause]) {
@@ -86,12 +107,21 @@ fn find_refusal(snapshot: &ClusterSnapshot, object: &Value, action: &Action) -> 
                     webhook.str_field("name"),
                     kind,
                     name,
-                    defect
+                    defect.to_text(&webhook["clientConfig"]["service"])
                 );
-                let cause = Cause { is_guess: selected.is_none(), ..Cause::new(what) }
-                    .of_kind(CauseKind::RefusedRemedy)
-                    .fix("Repair that webhook. Only if it was uninstalled, delete its configuration; requests then pass without its checks.");
-                return Some(cause.note().command(Effect::MayFix, ShellCommand::new(delete).operand(name)));
+                let cause = Cause { is_guess: selected.is_none(), ..Cause::new(what) };
+                let cause = cause.of_kind(CauseKind::RefusedRemedy).note();
+                return Some(if defect == Defect::MissingService {
+                    cause
+                        .fix("Repair that webhook. Only if it was uninstalled, delete its configuration; requests then pass without its checks.")
+                        .command(Effect::MayFix, ShellCommand::new(delete).operand(name))
+                } else {
+                    let identity =
+                        json!({"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}});
+                    cause
+                        .fix("If that webhook is restarting, wait for it. Otherwise repair it. For the cause")
+                        .command(Effect::Inspects, remedy::suggest(Verb::Explain, &identity))
+                });
             }
         }
     }
@@ -146,22 +176,22 @@ fn selects(selector: &Value, object: Option<&Value>) -> Option<bool> {
     Some(labels::selects(Some(&selector), own.as_ref()))
 }
 
-/// Why calls to a webhook fail, if it is known that they do.
-fn defect(snapshot: &ClusterSnapshot, config: &Value) -> Option<Text> {
+/// `None` unless it is known that calls fail.
+fn defect(snapshot: &ClusterSnapshot, config: &Value) -> Option<Defect> {
     let bundle = certificate::parse_base64(&config["caBundle"]);
     if certificate::newest(&bundle).is_some_and(|authority| authority.has_expired(snapshot.now)) {
-        return Some("the CA in its caBundle has expired".into());
+        return Some(Defect::ExpiredAuthority);
     }
 
     let (namespace, name) = (config["service"]["namespace"].as_str()?, config["service"]["name"].as_str()?);
     let service = snapshot.evidence.get(Request::get("v1/services", namespace, name)?)?;
     if service.is_null() {
-        return Some(text!("its Service {}/{} does not exist", namespace, name));
+        return Some(Defect::MissingService);
     }
 
     let slices = snapshot.evidence.get(Request::endpoint_slices(namespace, name))?;
     let mut endpoints = slices.array_field("items").iter().flat_map(|slice| slice.array_field("endpoints"));
     let is_served =
         service["spec"]["type"] == "ExternalName" || endpoints.any(|one| one["conditions"]["ready"] != false);
-    (!is_served).then(|| text!("its Service {}/{} has no ready endpoint", namespace, name))
+    (!is_served).then_some(Defect::NoEndpoint)
 }

@@ -21,6 +21,7 @@ use network_policy::policy::Policy;
 use pod_rules::{status, volumes};
 use serde_json::Value;
 
+use crate::event_log::EventLog;
 use crate::evidence::Evidence;
 use crate::node_state;
 use crate::text::{Quoted, Text};
@@ -52,7 +53,7 @@ pub struct ClusterSnapshot {
     /// Its PVCs.
     pub claims: Vec<Arc<PersistentVolumeClaim>>,
     /// Its Events.
-    pub events: Vec<Event>,
+    pub events: EventLog,
     /// All nodes.
     pub nodes: Vec<Arc<Node>>,
     /// All namespaces.
@@ -251,12 +252,10 @@ impl ClusterSnapshot {
             |claim| &claim.metadata,
             |snapshot| &mut snapshot.claims,
         );
-        move_by_namespace(
-            &mut self.events,
-            &mut snapshots,
-            |event| &event.metadata,
-            |snapshot| &mut snapshot.events,
-        );
+        for event in self.events.take_all() {
+            let namespace = event.metadata.namespace.clone().unwrap_or_default();
+            snapshots.entry(namespace).or_default().events.push(event);
+        }
         for workload in self.workloads.drain(..) {
             let namespace = workload["metadata"]["namespace"].str_or_empty().to_owned();
             snapshots.entry(namespace).or_default().workloads.push(workload);
@@ -293,7 +292,7 @@ impl ClusterSnapshot {
 
     /// The latest matching event of an object. Events of the same second are ordered by name.
     pub fn latest_event(&self, uid: &str, wanted: impl Fn(&Event) -> bool) -> Option<&Event> {
-        let about = self.events.iter().filter(|event| {
+        let about = self.events.about(uid).filter(|event| {
             !uid.is_empty() && event.involved_object.uid.as_deref() == Some(uid) && wanted(event)
         });
         about.max_by_key(|event| (event_time(event), &event.metadata.name))

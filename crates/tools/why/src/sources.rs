@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -40,7 +41,10 @@ impl Kind {
 
     /// Whether an object is known not to exist.
     pub fn is_missing(self, snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> bool {
-        self.list(snapshot, namespace).is_some_and(|list| !similar::item_names(&list).contains(&name))
+        let Some(list) = self.list(snapshot, namespace) else { return false };
+        // Lists are in the order of their names, although the API does not promise that.
+        let items = list.array_field("items");
+        items.binary_search_by_key(&name, meta::name).is_err() && !similar::item_names(&list).contains(&name)
     }
 
     pub fn get(self, snapshot: &ClusterSnapshot, namespace: &str, name: &str) -> Option<Arc<Value>> {

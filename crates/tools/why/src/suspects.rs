@@ -296,7 +296,7 @@ impl<'a> Failure<'a> {
             }
             pod.rsplit_once('-').is_some_and(|(parent, _)| parents.contains(&parent))
         };
-        let mut backoffs = snapshot.events.iter().filter(|event| event.reason.as_deref() == Some("BackOff"));
+        let mut backoffs = snapshot.events.with_reason("BackOff");
         let was_backing_off = backoffs.any(|event| {
             is_own(event)
                 && snapshot.first_event_age(event) > seconds_ago

@@ -5,11 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Event;
+use pod_rules::host_ports;
 use serde_json::Value;
+use small_code::CollectBTree;
 
 use crate::cause_kind::CauseKind;
 use crate::conditions::group_of;
 use crate::edits::last_edit;
+use crate::event_log::subject_uid;
 use crate::explanation::{Cause, quotes};
 use crate::lasting_problems;
 use crate::polarity::{Polarity, polarity};
@@ -23,6 +26,8 @@ const CURRENT_SECONDS_IF_REPEATED: i64 = 750;
 const CURRENT_SECONDS_OF_MANIFESTS: i64 = 2100;
 /// A failure that is retried has lasted once it has been repeated for so long.
 const LASTING_SECONDS: i64 = 120;
+/// A kubelet sets up its node, and warns of what fails, before it has registered and records `Starting`.
+const KUBELET_START_SECONDS: i64 = 30;
 /// The most reasons that are reported for one object.
 const MAX_REASONS: usize = 8;
 
@@ -33,9 +38,10 @@ const WRITE_CONFLICT: &str = "the object has been modified";
 const RETRIED: &str = "FailedCreatePodSandBox FailedDelete FailedKillPod FailedMount FailedToCreateEndpoint \
     FailedToUpdateEndpoint FailedToUpdateEndpointSlices FailedUpdateStatus SyncNodeFailed";
 /// These say how something works, and not that it fails.
-const ADVISORY: &str = "AlreadyMountedVolume BandwidthNotLimited DNSConfigForming FailedToRetrieveImagePullSecret \
-    IgnoredParameters InvalidDiskCapacity LifecycleHTTPFallback MissingClusterDNS ProbeWarning SELinuxNotEnabled \
-    StopSignalNotSupported TopologyAwareHintsDisabled UnmanagedPods UnsupportedMountOption VolumeSizeNotEnforced";
+const ADVISORY: &str = "AlreadyMountedVolume BandwidthNotLimited CNIDirectory DNSConfigForming \
+    FailedToRetrieveImagePullSecret IgnoredParameters ImageKept ImageOutdated InvalidDiskCapacity LifecycleHTTPFallback \
+    MissingClusterDNS ProbeWarning SELinuxNotEnabled StopSignalNotSupported TopologyAwareHintsDisabled UnmanagedPods \
+    UnsupportedMountOption VolumeNotExposed VolumePermissionChangeFailed VolumeSizeNotEnforced";
 /// These tell of something that is over, or whose outcome the status has: a pod that is ready has passed its probes.
 const PAST: &str = "EvictionThresholdMet FailedPreStopHook Rebooted Unhealthy";
 
@@ -74,31 +80,17 @@ pub fn count(event: &Event) -> i32 {
     event.series.as_ref().and_then(|series| series.count).or(event.count).unwrap_or(1).max(1)
 }
 
-/// The UID of an event's object. Some components know only the name, and kubelets give a Node's name as its UID.
-pub fn subject_uid(event: &Event) -> Option<&str> {
-    let subject = &event.involved_object;
-    let is_node_name = subject.kind.as_deref() == Some("Node") && subject.uid == subject.name;
-    subject.uid.as_deref().filter(|uid| !uid.is_empty() && !is_node_name)
-}
-
-/// The reasons of each object's warnings, without those that most pods get as they start.
-pub fn reasons_by_uid(snapshot: &ClusterSnapshot) -> BTreeMap<&str, BTreeSet<&str>> {
-    let mut reasons = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for event in snapshot.events.iter().filter(|event| is_warning(event)) {
-        if let Some(uid) = subject_uid(event)
-            && !has_reason(event, "FailedScheduling Unhealthy")
-        {
-            reasons.entry(uid).or_default().insert(reason(event));
-        }
-    }
-    reasons
+/// The reasons of a pod's warnings, without those that most pods get as they start.
+pub fn reasons_of_pod<'a>(snapshot: &'a ClusterSnapshot, uid: &str) -> BTreeSet<&'a str> {
+    let warnings = snapshot.events.about(uid).filter(|event| is_warning(event));
+    warnings.filter(|event| !has_reason(event, "FailedScheduling Unhealthy")).map(reason).collect_btree()
 }
 
 /// The events about an object, oldest first.
 fn events_about<'a>(snapshot: &'a ClusterSnapshot, object: &Value) -> Vec<&'a Event> {
     let (kind, name, uid) = (meta::kind(object), meta::name(object), meta::uid(object));
     let mut ordered = BTreeMap::new();
-    for event in &snapshot.events {
+    for event in snapshot.events.about(uid).chain(snapshot.events.about(name)) {
         let subject = &event.involved_object;
         let is_about = match subject_uid(event) {
             Some(own) => own == uid,
@@ -159,7 +151,16 @@ fn is_accounted_for(object: &Value, event: &Event) -> bool {
         ("", "PersistentVolumeClaim") => {
             "FailedBinding ProvisioningFailed VolumeBackupFailed VolumeCheckFailed VolumeMismatch"
         }
-        ("", "Service") => "PortConflict",
+        // The condition tells only of the host's programs, and not of the ports that Skiff protects.
+        ("", "Service")
+            if component(event) != "kube-proxy"
+                || object
+                    .array_at("/status/conditions")
+                    .iter()
+                    .any(|one| one["type"] == host_ports::CONDITION) =>
+        {
+            "PortConflict"
+        }
         ("policy", "PodDisruptionBudget") => "NoPods",
         ("apps" | "batch", _) | ("", "ReplicationController") => {
             "BackoffLimitExceeded DeadlineExceeded FailedCreate FailedDaemonPod PodFailurePolicy RecreatingFailedPod"
@@ -203,13 +204,16 @@ fn standing(snapshot: &ClusterSnapshot, object: &Value, event: &Event, later: &[
 /// Whether the object has become healthy after the warning, or the same component has since reported something normal.
 fn has_succeeded_since(snapshot: &ClusterSnapshot, object: &Value, event: &Event, later: &[&Event]) -> bool {
     let mut normal = later.iter().filter(|other| !is_warning(other) && component(other) == component(event));
+    let age = snapshot.event_age(event);
     // A kubelet reports on unrelated things, and its Node is ready in spite of most.
     if meta::kind(object) == "Node" {
-        return normal.any(|other| reason(other) == "Starting" || message(other).contains(reason(event)));
+        return normal.any(|other| match reason(other) {
+            "Starting" => age.saturating_sub(snapshot.event_age(other)) > KUBELET_START_SECONDS,
+            _ => message(other).contains(reason(event)),
+        });
     }
 
     // Within one second, only the order of events is known.
-    let age = snapshot.event_age(event);
     let has_become_healthy = object.array_at("/status/conditions").iter().any(|condition| {
         condition["status"] == "True"
             && polarity(condition.str_field("type")) == Polarity::Healthy

@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use api_machinery::status::ApiError;
 use futures::future::{BoxFuture, FutureExt as _};
 use http_body_util::BodyExt;
-use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use super::Computed;
 use crate::memory::estimate;
 use crate::turns::FairTurns;
 use crate::types::{Body, BoxError, UserInfo};
@@ -29,7 +29,7 @@ pub trait Explain: Debug + Send + Sync {
         client: kube::Client,
         namespace: &'a str,
         name: &'a str,
-    ) -> BoxFuture<'a, Result<Vec<Value>, ApiError>>;
+    ) -> BoxFuture<'a, Result<Computed, ApiError>>;
 }
 
 /// The hook with its limits.
@@ -51,16 +51,11 @@ impl Explanations {
         client: kube::Client,
         namespace: &str,
         name: &str,
-    ) -> Result<Vec<Value>, ApiError> {
+    ) -> Result<Computed, ApiError> {
         self.turns.run(user, Box::pin(self.compute(client, namespace, name))).await
     }
 
-    async fn compute(
-        &self,
-        client: kube::Client,
-        namespace: &str,
-        name: &str,
-    ) -> Result<Vec<Value>, ApiError> {
+    async fn compute(&self, client: kube::Client, namespace: &str, name: &str) -> Result<Computed, ApiError> {
         let exceeded = CancellationToken::new();
         let explaining =
             self.hook.explain(metered_client(client, self.max_bytes, exceeded.clone()), namespace, name);

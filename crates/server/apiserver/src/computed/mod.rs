@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use api_machinery::meta;
 use api_machinery::status::ApiError;
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt, TryFutureExt};
 use serde_json::Value;
 use small_code::StableSort;
 
@@ -36,8 +36,23 @@ pub(crate) struct ComputedResources {
     pub explain: Option<Explanations>,
 }
 
+/// The result of a computation.
+#[derive(Debug)]
+pub struct Computed {
+    /// The objects of the response.
+    pub objects: Vec<Value>,
+    /// What the client is warned of, such as that they are incomplete.
+    pub warnings: Vec<String>,
+}
+
+impl From<Vec<Value>> for Computed {
+    fn from(objects: Vec<Value>) -> Computed {
+        Computed { objects, warnings: Vec::new() }
+    }
+}
+
 /// Computes the objects of one resource. It may omit those that are not selected.
-type Computation = for<'a> fn(&'a ComputeRequest<'a>) -> BoxFuture<'a, Result<Vec<Value>, ApiError>>;
+type Computation = for<'a> fn(&'a ComputeRequest<'a>) -> BoxFuture<'a, Result<Computed, ApiError>>;
 
 struct ComputeRequest<'a> {
     sources: &'a ComputedResources,
@@ -48,17 +63,17 @@ struct ComputeRequest<'a> {
 
 /// Group, plural name and computation of each resource.
 const COMPUTATIONS: [(&str, &str, Computation); 4] = [
-    ("", "componentstatuses", |request| components::statuses(&request.sources.components).boxed()),
+    ("", "componentstatuses", |request| components::statuses(&request.sources.components).ok_into().boxed()),
     ("metrics.k8s.io", "nodes", |request| {
-        usage::list_node_metrics(&request.sources.metrics, request.selection).boxed()
+        usage::list_node_metrics(&request.sources.metrics, request.selection).ok_into().boxed()
     }),
     ("metrics.k8s.io", "pods", |request| {
-        usage::list_pod_metrics(&request.sources.metrics, request.selection).boxed()
+        usage::list_pod_metrics(&request.sources.metrics, request.selection).ok_into().boxed()
     }),
     ("why.skiff.dev", "explanations", |request| explanations(request).boxed()),
 ];
 
-async fn explanations(request: &ComputeRequest<'_>) -> Result<Vec<Value>, ApiError> {
+async fn explanations(request: &ComputeRequest<'_>) -> Result<Computed, ApiError> {
     let explain = request.sources.explain.as_ref().ok_or_else(ApiError::no_such_path)?;
     let call = request.call;
     explain.explain(&call.user, (request.client)(), &call.namespace, &call.info.name).await
@@ -91,7 +106,8 @@ pub(crate) async fn read(
         None
     };
 
-    for value in computation(&ComputeRequest { sources, client, call, selection: &selection }).await? {
+    let computed = computation(&ComputeRequest { sources, client, call, selection: &selection }).await?;
+    for value in computed.objects {
         let key = storage_keys::key(meta::namespace(&value), meta::name(&value));
         let object = CachedObject::new(&key, encode(&value)?, 0);
         if selection.matches(&call.stored, &object) {
@@ -100,12 +116,14 @@ pub(crate) async fn read(
     }
     objects.stable_sort_by(|a, b| a.key.cmp(&b.key));
 
-    if is_list {
+    let reply = if is_list {
         let bytes = objects.iter().map(|object| object.size() + size_of::<CachedObject>()).sum();
         let claim = Some(sources.memory.open_stream(tenant, bytes)?);
-        return Ok(Reply::list(Page { claim, ..Page::whole(objects, 0) }));
-    }
-    objects.pop().map(Reply::object).ok_or_else(|| call.not_found())
+        Reply::list(Page { claim, ..Page::whole(objects, 0) })
+    } else {
+        Reply::object(objects.pop().ok_or_else(|| call.not_found())?)
+    };
+    Ok(Reply { warnings: computed.warnings, ..reply })
 }
 
 #[cfg(test)]

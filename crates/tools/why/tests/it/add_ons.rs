@@ -140,9 +140,9 @@ async fn each_resource_is_followed_to_its_cause() {
 
 #[tokio::test]
 async fn only_those_with_a_problem_are_listed() {
-    let found = explain_unhealthy(&api(), Some("shop")).await.expect("explanations");
+    let (found, _) = explain_unhealthy(&api(), Some("shop")).await.expect("explanations");
 
-    let mut names: Vec<&str> = found.iter().map(|(_, explanation)| explanation.name.as_str()).collect();
+    let mut names: Vec<&str> = found.iter().map(|explanation| explanation.name.as_str()).collect();
     names.sort_unstable();
     assert_eq!(names, ["db", "failed", "limits", "login", "nightly", "thin"]);
 }

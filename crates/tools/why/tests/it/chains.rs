@@ -160,8 +160,8 @@ async fn a_terminating_namespace_is_followed_to_the_finalizer() {
 
 #[tokio::test]
 async fn objects_of_unlisted_owners_and_cluster_scoped_ones_are_listed() {
-    let found = explain_unhealthy(&api(), None).await.expect("explanations");
-    let found: Vec<String> = found.iter().map(|(_, one)| format!("{} {}", one.kind, one.name)).collect();
+    let (found, _) = explain_unhealthy(&api(), None).await.expect("explanations");
+    let found: Vec<String> = found.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();
     assert_eq!(
         found,
         [

@@ -77,8 +77,19 @@ const WEB: &str = r#"
 - {kind: Pod, metadata: {name: web-7d-bbbbb, labels: {app: web}, ownerReferences: *set}, spec: *spec, status: *running}
 "#;
 
+const POLICIES_DEGRADED: &str = "{kind: Event, metadata: {namespace: default}, type: Warning, reason: NetworkPolicyDegraded, involvedObject: {kind: Node, name: n1, uid: n1}, lastTimestamp: '@400'}";
+
 /// Each line adds one fault to a healthy cluster.
-const FAULTS: [(CauseKind, &str); 23] = [
+const FAULTS: [(CauseKind, &str); 26] = [
+    (CauseKind::LastingProblem, POLICIES_DEGRADED),
+    (
+        CauseKind::WarningEvent,
+        "{kind: Event, type: Warning, reason: ImageImportFailed, involvedObject: &node {kind: Node, name: n1, uid: n1}, lastTimestamp: '@21'}\n- {kind: Event, type: Normal, reason: Starting, involvedObject: *node, lastTimestamp: '@20'}",
+    ),
+    (
+        CauseKind::WarningEvent,
+        "{kind: Service, metadata: {name: s}, spec: {type: ExternalName, externalName: a.b.example}}\n- {kind: Event, type: Warning, reason: PortConflict, source: {component: kube-proxy}, involvedObject: {uid: s-uid}, lastTimestamp: '@20'}",
+    ),
     (
         CauseKind::FailingCondition,
         "{apiVersion: a.example/v1, kind: Pool, status: {conditions: [{type: DiskFailure, status: 'True'}]}}",
@@ -193,6 +204,28 @@ async fn a_healthy_noisy_cluster_has_no_problem() {
 }
 
 #[tokio::test]
+async fn a_job_may_fail_twice_if_it_tries_again() {
+    for (failed, seconds, is_problem) in [(1, 5, false), (2, 15, false), (3, 5, true), (1, 600, true)] {
+        let yaml = format!(
+            "
+- {{apiVersion: batch/v1, kind: Job, metadata: {{name: j}}, spec: {{template: {{}}}}, status: {{failed: {failed}}}}}
+- kind: Pod
+  metadata: {{ownerReferences: [{{apiVersion: batch/v1, kind: Job, name: j, uid: j-uid}}]}}
+  spec: {{nodeName: n1, restartPolicy: Never, containers: [{{name: c}}]}}
+  status:
+    phase: Failed
+    conditions: [{{type: Ready, status: 'False', lastTransitionTime: '@{seconds}'}}]
+    containerStatuses: [{{name: c, state: {{terminated: {{exitCode: 1}}}}}}]"
+        );
+        let explanation = explain(objects(&yaml), "job/j").await;
+        assert!(
+            explanation.has_problem() == is_problem && explanation.to_string().contains("exited with code 1"),
+            "{failed}, {seconds}: {explanation}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_warning_is_no_outage() {
     let yaml = "
 - {kind: Service, metadata: {name: far}, spec: {type: ExternalName, externalName: a.b.example}}
@@ -204,17 +237,15 @@ async fn a_warning_is_no_outage() {
 async fn a_kind_that_cannot_be_listed_is_named() {
     let pool = || objects("- {apiVersion: a.example/v1, kind: Pool}");
     for (code, expected) in [(403, "pools (forbidden)"), (500, "pools (broken)")] {
-        let (found, unseen) =
-            why::explain_problems(&api_refusing(pool(), "pools", code), None).await.expect("a list");
-        assert!(
-            found.is_empty() && unseen.iter().any(|one| one.to_text().verbatim() == expected),
-            "{unseen:?}"
-        );
+        let api = api_refusing(pool(), "pools", code);
+        for list in [why::explain_problems, why::explain_unhealthy] {
+            let (found, unseen) = list(&api, None).await.expect("a list");
+            assert!(
+                found.is_empty() && unseen.iter().any(|one| one.to_text().verbatim() == expected),
+                "{unseen:?}"
+            );
+        }
     }
-
-    let rows =
-        why::explain_unhealthy(&api_refusing(pool(), "pools", 500), Some("shop")).await.expect("a list");
-    assert!(matches!(&rows[..], [(_, row)] if has_kind(&row.causes, CauseKind::NotExamined)), "{rows:?}");
 }
 
 #[tokio::test]
@@ -301,6 +332,17 @@ async fn a_patch_is_not_advised_if_a_dead_webhook_would_refuse_it() {
         "{text}"
     );
 
+    let restarting = format!(
+        "{yaml}
+- {{kind: Service, metadata: {{namespace: gone, name: hook}}}}
+- {{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{namespace: gone}}, addressType: IPv4, endpoints: []}}"
+    );
+    let text = explain(objects(&restarting), "pool/p").await.to_string();
+    assert!(
+        text.contains("skiff why validatingwebhookconfiguration/left") && !text.contains("kubectl"),
+        "{text}"
+    );
+
     for (old, new) in [
         ("Fail\n", "Ignore\n"),
         ("[UPDATE]", "[CREATE]"),
@@ -317,7 +359,11 @@ async fn a_connection_needs_the_agreement_of_the_nodes() {
     let source = ObjectQuery::parse("pod/web-7d-aaaaa").expect("a query");
     let connect = async |condition: &str, refused: &'static str| {
         let mut cluster = objects(WEB);
-        cluster[0]["status"]["conditions"] = json!([{"type": condition, "status": "True"}]);
+        if condition == "NetworkPolicyDegraded" {
+            cluster.extend(objects(&format!("- {POLICIES_DEGRADED}")));
+        } else {
+            cluster[0]["status"]["conditions"] = json!([{"type": condition, "status": "True"}]);
+        }
         cluster[4]["log"] =
             json!({"kind": "ListeningSockets", "items": [{"address": "0.0.0.0", "port": 80}]})
                 .to_string()
@@ -333,7 +379,9 @@ async fn a_connection_needs_the_agreement_of_the_nodes() {
         ("Ready", "", "aaaaa can reach"),
         ("DiskPressure", "", "aaaaa can reach"),
         ("PodNetworkProblem", "", "probably cannot reach"),
-        ("KubeletUnreachable", "", "as far as could be checked"),
+        ("KubeletUnreachable", "", "aaaaa can reach"),
+        ("ProcessProblem", "", "as far as could be checked"),
+        ("NetworkPolicyDegraded", "", "cannot enforce NetworkPolicies"),
         ("Ready", "nodes", "as far as could be checked"),
     ] {
         let text = connect(condition, refused).await;
@@ -348,7 +396,9 @@ async fn a_namespace_has_the_problems_of_its_nodes() {
     let api = api_of(cluster);
 
     for (namespace, expected) in [("shop", 1), ("other", 0)] {
-        let (found, _) = why::explain_problems(&api, Some(namespace)).await.expect("a list");
-        assert_eq!(found.iter().filter(|one| one.kind == "Node").count(), expected, "{namespace}");
+        for list in [why::explain_problems, why::explain_unhealthy] {
+            let (found, _) = list(&api, Some(namespace)).await.expect("a list");
+            assert_eq!(found.iter().filter(|one| one.kind == "Node").count(), expected, "{namespace}");
+        }
     }
 }

@@ -221,10 +221,11 @@ async fn a_locked_release_is_explained_with_the_way_out() {
         (&["deployed", "pending-upgrade"], 10, None),
         (&["superseded", "pending-upgrade", "deployed"], 900, None),
     ] {
-        let mut found = why::explain_unhealthy(&api_of(release(statuses, age)), None).await.expect("a list");
+        let (mut found, _) =
+            why::explain_unhealthy(&api_of(release(statuses, age)), None).await.expect("a list");
         assert_eq!(found.len(), usize::from(expected.is_some()), "{statuses:?}");
 
-        if let (Some((_, lock)), Some(expected)) = (found.first_mut(), expected) {
+        if let (Some(lock), Some(expected)) = (found.first_mut(), expected) {
             lock.select_cluster(&["--context=prod".to_owned()]);
             let command = format!("helm rollback {expected} -n shop --kube-context=prod\n");
             assert!(lock.to_string().ends_with(&command), "{lock}");

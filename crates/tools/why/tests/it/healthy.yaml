@@ -13,6 +13,12 @@
 - {kind: Event, type: Warning, reason: Odd, involvedObject: {uid: deleted-uid}, lastTimestamp: '@5'}
 - {kind: Event, type: Warning, reason: Rebooted, involvedObject: {kind: Node, name: n1, uid: n1}, lastTimestamp: '@150'}
 
+# The image that the user has chosen for Traefik, and a problem that a restart of the kubelet has ended.
+- {kind: Event, type: Warning, reason: ImageOutdated, involvedObject: {uid: web-uid}, lastTimestamp: '@5'}
+- {kind: Event, type: Warning, reason: ImageKept, involvedObject: {uid: web-uid}, lastTimestamp: '@5'}
+- {kind: Event, type: Warning, reason: ImageImportFailed, involvedObject: {kind: Node, name: n1, uid: n1}, lastTimestamp: '@250'}
+- {kind: Event, type: Normal, reason: Starting, involvedObject: {kind: Node, name: n1, uid: n1}, lastTimestamp: '@150'}
+
 # Objects and a manifest that have been corrected.
 - {apiVersion: a.example/v1, kind: Pool, metadata: {name: edited, managedFields: [{time: '@10'}]}}
 - {kind: Event, type: Warning, reason: Odd, involvedObject: {uid: edited-uid}, lastTimestamp: '@20'}

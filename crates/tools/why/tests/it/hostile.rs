@@ -200,8 +200,8 @@ async fn a_namespace_with_too_much_to_explain_does_not_hide_another() {
     let mut routes = Vec::from_iter((0..40).map(|number| route("odd", number)));
     routes.push(route("shop", 0));
 
-    let found = why::explain_unhealthy(&api_of(routes), None).await.expect("explanations");
-    let skipped = found.iter().filter(|(_, one)| one.state.contains("was not examined"));
-    assert_eq!(Vec::from_iter(skipped.map(|(namespace, _)| namespace)), ["odd"]);
-    assert!(found.len() < 40 && found.iter().any(|(namespace, _)| namespace == "shop"));
+    let (found, _) = why::explain_unhealthy(&api_of(routes), None).await.expect("explanations");
+    let skipped = found.iter().filter(|one| one.state.contains("was not examined"));
+    assert_eq!(Vec::from_iter(skipped.map(|one| &one.namespace)), ["odd"]);
+    assert!(found.len() < 40 && found.iter().any(|one| one.namespace == "shop"));
 }

@@ -45,7 +45,7 @@ fn snapshot(objects: &[Value]) -> ClusterSnapshot {
         services: typed(objects, "Service"),
         slices: typed(objects, "EndpointSlice"),
         claims: shared(objects, "PersistentVolumeClaim"),
-        events: typed(objects, "Event"),
+        events: typed(objects, "Event").into(),
         nodes: shared(objects, "Node"),
         namespaces: shared(objects, "Namespace"),
         volumes: shared(objects, "PersistentVolume"),

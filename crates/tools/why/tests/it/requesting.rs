@@ -37,9 +37,10 @@ async fn all_namespaces_cost_as_many_requests_as_one() {
     let mut costs = Vec::new();
     for namespaces in [1, 300] {
         let (client, requested) = api(namespaces);
-        let found = explain_unhealthy(&client, None).await.expect("a response");
+        let (found, _) = explain_unhealthy(&client, None).await.expect("a response");
         assert_eq!(found.len(), namespaces);
-        for (namespace, explanation) in &found {
+        for explanation in &found {
+            let namespace = &explanation.namespace;
             let text = explanation.to_string();
             assert!(text.contains(&format!("{namespace}/p")) && text.contains("full"), "{text}");
         }

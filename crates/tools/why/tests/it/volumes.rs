@@ -229,8 +229,8 @@ async fn only_scheduled_backups_that_fail_or_are_long_overdue_are_a_problem() {
         assert_says(&why(&api, "shop", "pvc/photos").await, &["is bound and was last backed up 3 h ago"]);
 
         for namespace in [Some("shop"), None] {
-            let found = explain_unhealthy(&api, namespace).await.expect("an overview");
-            let text: String = found.iter().map(|(_, explanation)| explanation.to_string()).collect();
+            let (found, _) = explain_unhealthy(&api, namespace).await.expect("an overview");
+            let text: String = found.iter().map(ToString::to_string).collect();
             match expected {
                 Some(problem) => assert_says(&text, &[problem, ": skiff volume backup photos -n shop\n"]),
                 None => assert_eq!(text, "", "{changes}"),
@@ -360,7 +360,7 @@ async fn backups_that_cannot_be_trusted_are_a_problem() {
         assert_says(&text, &["last backed up 9 h ago"]);
         assert_says(&text, &expected);
 
-        let found = explain_unhealthy(&api, None).await.expect("an overview");
+        let (found, _) = explain_unhealthy(&api, None).await.expect("an overview");
         assert_eq!(!found.is_empty(), is_problem, "{text}");
     }
 }

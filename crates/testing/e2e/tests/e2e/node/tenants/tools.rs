@@ -40,7 +40,9 @@ pub(super) fn the_odd_teams_tools_show_nothing_of_the_shop(cluster: &Cluster, sh
     let odd = kubeconfig_of_odd_team(cluster);
     let shop_pod = cluster.kubectl("-n shop get pods -o jsonpath='{.items[0].metadata.name}'");
 
-    let mut outputs = vec![cluster.kubectl(&format!("{ODD_TEAM} get why -o yaml"))];
+    let rows = cluster.kubectl(&format!("{ODD_TEAM} get why -o yaml 2>&1"));
+    assert!(rows.contains("Warning: this may be incomplete: could not list"), "{rows}");
+    let mut outputs = vec![rows];
     for (arguments, expected) in [
         ("why -n odd", "Pod odd/forger"),
         ("why -n odd pod/forger --to web.shop.svc:80", "Pod odd/forger"),

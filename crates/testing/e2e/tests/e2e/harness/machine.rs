@@ -462,6 +462,18 @@ impl Cluster {
         self.try_inside(&self.kubectl_line(arguments))
     }
 
+    /// Waits until `skiff why` finds no problem in any namespace. A warning that it takes for one outlasts the wait.
+    #[track_caller]
+    pub fn wait_until_why_finds_no_problem(&self) {
+        let line = format!("{} why -A --kubeconfig {}", binary().display(), self.kubeconfig().display());
+        let mut last = String::new();
+        let is_quiet = waiting::poll(60, || {
+            last = self.try_inside(&line).unwrap_or_else(|error| error);
+            last == "No problems found."
+        });
+        assert!(is_quiet, "{last}");
+    }
+
     /// Applies manifests.
     pub fn apply(&self, manifest: &str) {
         let file = self.state().join("manifest.yaml");

@@ -114,6 +114,7 @@ fn traefik_serves_an_http_route_and_why_explains_broken_ones() {
         cluster.try_inside(&request).is_ok_and(|page| page.starts_with("root:"))
     });
     expect_explanation(&cluster, "httproute/shop", "no problem");
+    cluster.wait_until_why_finds_no_problem();
     expect_explanation(
         &cluster,
         "pod/shop --to shop.example",

@@ -50,6 +50,7 @@ fn traefik_serves_an_ingress() {
         backends.sort();
         backends == ["shop-1", "shop-2"]
     });
+    cluster.wait_until_why_finds_no_problem();
 }
 
 #[test]
@@ -83,6 +84,7 @@ fn patroni_fails_over_and_keeps_its_rows() {
     for pod in [first, second] {
         until(180, "the rows are back", || has_all_rows(&pod));
     }
+    cluster.wait_until_why_finds_no_problem();
 }
 
 /// Waits for a primary and its synchronous standby, and returns their names.

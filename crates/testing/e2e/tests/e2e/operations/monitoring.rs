@@ -144,6 +144,9 @@ fn prometheus_discovers_all_components_and_sees_what_happened() {
     until(90, programmed, || query(&cluster, programmed).is_some_and(|series| !series.is_empty()));
 
     further_pages_are_served(&cluster);
+    // These are broken on purpose.
+    cluster.kubectl("delete pod/too-large service/writer service/later apiservice/v1.absent.example.com");
+    cluster.wait_until_why_finds_no_problem();
 }
 
 /// Starts Prometheus with the files and variables of a pod, in a mount namespace of its own.

@@ -43,6 +43,7 @@ fn updates_of_ten_replicas_fail_no_request() {
         assert!(!before.iter().any(|pod| after.contains(pod)), "{before:?} {after:?}");
         eprintln!("update {update} is done");
     }
+    cluster.wait_until_why_finds_no_problem();
 }
 
 /// Starts the node process without a supervisor, as on a machine of its own.

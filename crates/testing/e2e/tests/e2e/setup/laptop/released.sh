@@ -8,6 +8,7 @@ user cp "$(command -v busybox)" tools
 tar --extract --xattrs --xattrs-include='*' --file "$state/cluster.tar.gz"
 format=$(grep -oP '"format": \K\d+' .local/share/skiff/clusters/old/cluster.json)
 cluster start --name old
+eventually says node-1 kubectl get nodes -l skiff.dev/local-cluster
 
 # Format 3 added the subnet, and settings for single nodes.
 if [ "$format" -ge 3 ]; then

@@ -1,6 +1,6 @@
 //! `skiff history namespace/NAME --contents`: lists and recreates the objects that were deleted with a namespace.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use api_machinery::value_ext::ValueExt;
 use http::Method;
@@ -44,6 +44,8 @@ struct Deletion {
     /// The revisions between which its objects were deleted.
     start: u64,
     end: u64,
+    /// Why there may have been a later one.
+    doubt: Option<String>,
 }
 
 /// An object that was deleted with its namespace.
@@ -63,8 +65,8 @@ struct Contents {
     unreadable: usize,
     is_damaged: bool,
     hides_changes: bool,
-    /// A server that may have served some of the deletions, and was not asked.
-    missing_server: Option<String>,
+    /// Why they may be only a part, or those of an earlier deletion.
+    doubt: Option<String>,
 }
 
 /// Prints what the namespace held.
@@ -84,6 +86,15 @@ pub async fn restore(namespace: &Target, options: Options) -> Result<()> {
     let current = namespace.current(&namespace.path()).await?;
     revert::ensure_not_deleting(namespace, current.as_ref())?;
     let contents = Contents::read(namespace, &deletion).await?;
+    // A repetition keeps what exists, so it could not correct objects of an earlier deletion.
+    if !options.is_forced
+        && let Some(doubt) = &contents.doubt
+    {
+        bail!(
+            "nothing is recreated, since {doubt}. --contents lists what is known; --force recreates that, and accepts \
+             empty volumes where the files do not come back"
+        );
+    }
     let has_unrecorded_pvc = report_unrecorded_pvcs(namespace, &deletion).await?;
 
     if current.is_none() {
@@ -244,13 +255,14 @@ async fn last_deletion(namespace: &Target) -> Result<Deletion> {
         namespace: state.clone(),
         start: marking.map_or(0, |entry| entry.revision),
         end: if last.after.is_none() { last.revision } else { u64::MAX },
+        doubt: namespace.doubt_after(&changes, last).await?,
     })
 }
 
 impl Contents {
     /// The objects, in the order in which they are recreated.
     async fn read(namespace: &Target, deletion: &Deletion) -> Result<Contents> {
-        let mut contents = Contents::default();
+        let mut contents = Contents { doubt: deletion.doubt.clone(), ..Contents::default() };
         let resources = crate::reader::discover_namespaced(&namespace.client).await?;
         for resource in
             resources.iter().filter(|resource| !UNRECORDED_KINDS.contains(&resource.kind.as_str()))
@@ -305,11 +317,9 @@ impl Contents {
             };
             self.is_damaged |= !page.is_complete;
             self.hides_changes |= page.hides_changes;
-            let mut missing = page.missing.into_iter();
-            if let Some(server) =
-                missing.find(|server| server.until.is_none() || server.until.as_deref() >= marked_at)
-            {
-                self.missing_server = Some(server.description);
+            if self.doubt.is_none() {
+                let since = marked_at.unwrap_or_default();
+                self.doubt = page.missing.iter().find_map(|server| server.doubt_since(since));
             }
             next = page.next;
 
@@ -341,8 +351,8 @@ impl Contents {
             print(&format!("Objects that are left to their controllers: {}.\n", self.controlled))?;
         }
         ensure!(!self.hides_changes, "some objects are missing. {}", target::HIDDEN_CHANGES);
-        if let Some(server) = &self.missing_server {
-            anyhow::bail!("objects that were deleted through {server} are missing");
+        if let Some(doubt) = &self.doubt {
+            bail!("some objects may be missing or outdated, since {doubt}");
         }
         ensure!(self.unreadable == 0, "the objects of {} resources are missing", self.unreadable);
         Ok(())

@@ -50,6 +50,15 @@ pub fn last_change<'a>(entries: &'a [Entry], current: Option<&Value>) -> Result<
     Err(NoIntent::NotRecorded)
 }
 
+/// Whether the object itself shows that at most its status or metadata has changed since the entry.
+pub fn is_current(entry: &Entry, current: Option<&Value>) -> bool {
+    let (Some(after), Some(current)) = (&entry.after, current) else { return false };
+    let (after, current) = (&after["metadata"], &current["metadata"]);
+
+    let is_same = |field: &str| !current[field].is_null() && current[field] == after[field];
+    current["resourceVersion"] == entry.revision.to_string() || (is_same("uid") && is_same("generation"))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -84,6 +93,22 @@ mod tests {
                 "{user}"
             );
         }
+    }
+
+    #[test]
+    fn only_a_revision_or_a_generation_rules_out_a_later_change() {
+        let after = json!({"metadata": {"uid": "a", "generation": 2}});
+        let entry = Entry { revision: 7, after: Some(after), ..Entry::default() };
+        for (metadata, expected) in [
+            (json!({"uid": "a", "resourceVersion": "7"}), true),
+            (json!({"uid": "a", "resourceVersion": "9"}), false),
+            (json!({"uid": "a", "resourceVersion": "9", "generation": 2}), true),
+            (json!({"uid": "a", "resourceVersion": "9", "generation": 4}), false),
+            (json!({"uid": "b", "resourceVersion": "9", "generation": 2}), false),
+        ] {
+            assert_eq!(is_current(&entry, Some(&json!({"metadata": metadata}))), expected, "{metadata}");
+        }
+        assert!(!is_current(&entry, None));
     }
 
     #[test]

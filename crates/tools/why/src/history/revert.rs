@@ -139,6 +139,17 @@ pub async fn undo_change(target: &Target, revision: Option<u64>, options: Option
         },
     };
 
+    if revision.is_none()
+        && !intent::is_current(entry, current.as_ref())
+        && let Some(doubt) = target.doubt_after(&changes, entry).await?
+    {
+        let (found, time) = (entry.revision, escape(&entry.time));
+        bail!(
+            "{label} is not reverted: revision {found} of {time} may not be its last change, since {doubt}. \
+             To undo that revision anyway, add --change={found}"
+        );
+    }
+
     let Entry { before: Some(before), before_revision: Some(before_revision), .. } = entry else {
         ensure!(revision.is_none(), "that change of {label} is its creation, which only a deletion undoes");
         bail!(

@@ -42,6 +42,7 @@ pub struct Changes {
     pub has_more: bool,
     pub is_confidential: bool,
     pub hides_changes: bool,
+    missing: BTreeSet<MissingServer>,
 }
 
 /// A server whose changes are missing from a response.
@@ -51,6 +52,15 @@ pub struct MissingServer {
     pub description: String,
     /// A time after which it has served no change, in RFC 3339.
     pub until: Option<String>,
+}
+
+impl MissingServer {
+    /// A clause that says what may be absent from this time on, unless the server had stopped before.
+    pub(super) fn doubt_since(&self, time: &str) -> Option<String> {
+        // Times of one format in UTC are ordered as text.
+        let has_stopped = self.until.as_deref().is_some_and(|until| until < time);
+        (!has_stopped).then(|| format!("the changes that were made through {} are missing", self.description))
+    }
 }
 
 /// An object at one revision.
@@ -180,7 +190,6 @@ impl Target {
         let mut changes = Changes::default();
         let mut below = u64::MAX;
         let mut is_complete = true;
-        let mut missing = BTreeSet::new();
         loop {
             let page = read_page(&self.client, &self.path(), 0, below).await?.with_context(|| {
                 format!(
@@ -191,7 +200,7 @@ impl Target {
 
             changes.entries.extend(page.entries);
             changes.is_confidential = page.is_confidential;
-            missing.extend(page.missing);
+            changes.missing.extend(page.missing);
             changes.hides_changes |= page.hides_changes;
             changes.has_more = page.next.is_some();
             is_complete &= page.is_complete;
@@ -205,7 +214,7 @@ impl Target {
         if !is_complete {
             warn_of_damage();
         }
-        for MissingServer { description, .. } in missing {
+        for MissingServer { description, .. } in &changes.missing {
             eprintln!("Warning: changes that were made through {description} are missing.");
         }
         if changes.hides_changes {
@@ -213,6 +222,28 @@ impl Target {
         }
         changes.entries.stable_sort_by_key(|entry| entry.revision);
         Ok(changes)
+    }
+
+    /// A clause that says why `changes` may lack some after this entry. `None` if they have all that were recorded.
+    pub(super) async fn doubt_after(&self, changes: &Changes, entry: &Entry) -> Result<Option<String>> {
+        if let Some(doubt) = changes.missing.iter().find_map(|server| server.doubt_since(&entry.time)) {
+            return Ok(Some(doubt));
+        }
+        if !changes.hides_changes {
+            return Ok(None);
+        }
+
+        // Each server evaluates the user's access by its own records, so one may hide what is newer than another shows.
+        let mut next = Some(u64::MAX);
+        while let Some(below) = next
+            && let Some(page) = read_page(&self.client, &self.path(), entry.revision, below).await?
+        {
+            if page.hides_changes {
+                return Ok(Some("later changes are hidden from you".to_owned()));
+            }
+            next = page.next;
+        }
+        Ok(None)
     }
 
     pub(super) async fn version(&self, revision: u64) -> Result<Version> {

@@ -143,7 +143,7 @@ fn a_server_converts_two_join_and_agents_outlast_the_first() {
     a_removal_reaches_every_server(&cluster, &two);
     the_history_is_the_same_through_each_server(&cluster, &two);
     agents_fail_over(&cluster, &two, &worker);
-    a_stopped_servers_history_is_missed(&two);
+    a_stopped_servers_history_is_missed(&cluster, &two);
     members_are_removed(&cluster, &two, &three);
 }
 
@@ -230,11 +230,11 @@ fn a_removal_reaches_every_server(cluster: &Cluster, two: &Neighbour<'_>) {
     users::assert_refused(cluster, "ann", "revoked");
 }
 
-/// Runs `skiff history` for one ConfigMap through `two`, and returns its warnings too.
+/// Runs `skiff history` through `two`, and returns its warnings too.
 fn history(two: &Neighbour<'_>, arguments: &str) -> Result<String, String> {
     let config = two.data().join("server/cred/admin.kubeconfig");
     two.try_inside(&format!(
-        "{} history --kubeconfig {} configmap/mode {arguments} 2>&1",
+        "{} history --kubeconfig {} {arguments} 2>&1",
         binary().display(),
         config.display()
     ))
@@ -246,7 +246,7 @@ fn the_history_is_the_same_through_each_server(cluster: &Cluster, two: &Neighbou
     cluster.kubectl("create rolebinding bob --clusterrole view --user bob");
     cluster.kubectl("delete configmap mode");
 
-    let all = history(two, "").expect("the history");
+    let all = history(two, "configmap/mode").expect("the history");
     assert!(["created by", "updated by", "deleted by"].iter().all(|change| all.contains(change)), "{all}");
     assert!(!all.contains("missing") && !all.contains("not recorded"), "{all}");
 
@@ -257,18 +257,36 @@ fn the_history_is_the_same_through_each_server(cluster: &Cluster, two: &Neighbou
     assert_eq!(visible["items"].as_array().map(Vec::len), Some(1), "{visible}");
     assert_eq!(visible["hidden"], true);
 
-    history(two, "--revert").expect("reverted");
+    history(two, "configmap/mode --revert").expect("reverted");
     assert_eq!(cluster.get("configmap mode")["data"]["mode"], "safe");
-    let erased = history(two, "--forget").expect("erased");
+    let erased = history(two, "configmap/mode --forget").expect("erased");
     assert!(erased.contains("from the history: 4."), "{erased}");
+
+    // Only the first server knows the last incarnations of these.
+    for object in ["configmap twice", "namespace twice"] {
+        for verb in ["create", "delete"] {
+            kubectl(cluster, two, &format!("{verb} {object}")).expect("written");
+        }
+        cluster.kubectl(&format!("create {object}"));
+        cluster.kubectl(&format!("delete {object}"));
+    }
 }
 
-fn a_stopped_servers_history_is_missed(two: &Neighbour<'_>) {
-    let listed = history(two, "").expect("the others' history");
+fn a_stopped_servers_history_is_missed(cluster: &Cluster, two: &Neighbour<'_>) {
+    let listed = history(two, "configmap/mode").expect("the others' history");
     assert!(listed.contains("skiff-node") && listed.contains("are missing"), "{listed}");
 
-    let refusal = history(two, "--forget").expect_err("one server keeps its records");
+    let refusal = history(two, "configmap/mode --forget").expect_err("one server keeps its records");
     assert!(refusal.contains("not those on skiff-node"), "{refusal}");
+
+    let refusal = history(two, "configmap/twice --revert").expect_err("it knows only an earlier version");
+    let (_, revision) = refusal.rsplit_once("--change=").expect("a way forward");
+    let revision: String = revision.chars().take_while(char::is_ascii_digit).collect();
+    history(two, &format!("configmap/twice --revert --change={revision}")).expect("that version");
+
+    let refusal = history(two, "namespace/twice --contents --revert").expect_err("it knows only a part");
+    assert!(refusal.contains("nothing is recreated"), "{refusal}");
+    assert_eq!(kubectl(cluster, two, "get namespace twice --ignore-not-found").expect("read"), "");
 }
 
 fn agents_fail_over(cluster: &Cluster, two: &Neighbour<'_>, worker: &Neighbour<'_>) {

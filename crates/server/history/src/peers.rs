@@ -28,6 +28,8 @@ use crate::servers::{self, Peer, PeerState, RENEW_INTERVAL, ServerRecord};
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A server that has not responded is left out for so long. A command makes dozens of queries, one after another.
 const SILENCE: Duration = Duration::from_secs(30);
+/// A connection that takes so long to fail, as one through a firewall does, counts as silence too.
+const SLOW_FAILURE: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// This server, as the others see it.
@@ -68,14 +70,13 @@ impl Peers {
     }
 
     fn own_record(&self) -> ServerRecord {
-        ServerRecord::new(&self.own.name, self.own.address, self.clock.now())
+        ServerRecord::new(&self.own.name, self.own.address, self.max_age_seconds, self.clock.now())
     }
 
     async fn send_to_all(&self, request: &PeerRequest) -> Result<Responses> {
         let reading = timeout(RESPONSE_TIMEOUT, servers::read_records(&*self.store));
         let records = reading.await.context("timed out").flatten().context("cannot list the servers")?;
-        let oldest = self.clock.now().as_second().saturating_sub(self.max_age_seconds);
-        let peers = servers::find_peers(&self.own_record(), records, &request.leased, oldest);
+        let peers = servers::find_peers(&self.own_record(), records, &request.leased);
 
         let outcomes = join_all(peers.iter().map(|peer| self.send(peer, request))).await;
         let mut responses = Responses::default();
@@ -109,15 +110,17 @@ impl Peers {
         config.endpoint.tls_server_name = Some(API_SERVER_NAME.to_owned());
         let client = api_client::connect::from_parsed(&config)?;
 
-        match timeout(RESPONSE_TIMEOUT, client.request_text(request.request.clone())).await {
-            Ok(Ok(body)) => Ok(body),
+        let start = Instant::now();
+        let failure = match timeout(RESPONSE_TIMEOUT, client.request_text(request.request.clone())).await {
+            Ok(Ok(body)) => return Ok(body),
             Ok(Err(kube::Error::Api(status))) => bail!("{}", status.message),
-            Ok(Err(error)) => bail!("{error}"),
-            Err(_) => {
-                self.silent_until.lock().insert(address, Instant::now() + SILENCE);
-                bail!("it does not respond")
-            }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it does not respond".to_owned(),
+        };
+        if start.elapsed() >= SLOW_FAILURE {
+            self.silent_until.lock().insert(address, Instant::now() + SILENCE);
         }
+        bail!(failure)
     }
 
     async fn add_changes(&self, request: &PeerRequest, own: &[u8]) -> Result<Bytes> {

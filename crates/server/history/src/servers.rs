@@ -24,6 +24,8 @@ pub struct ServerRecord {
     pub address: SocketAddr,
     /// In seconds since 1970.
     renewed: i64,
+    /// For how long it keeps a change. Each server has its own setting.
+    max_age_seconds: i64,
 }
 
 /// Another server, whose history has changes that this one's lacks.
@@ -43,8 +45,8 @@ pub enum PeerState {
 }
 
 impl ServerRecord {
-    pub fn new(name: &str, address: SocketAddr, now: Timestamp) -> Self {
-        Self { format: FORMAT, name: name.to_owned(), address, renewed: now.as_second() }
+    pub fn new(name: &str, address: SocketAddr, max_age_seconds: i64, now: Timestamp) -> Self {
+        Self { format: FORMAT, name: name.to_owned(), address, renewed: now.as_second(), max_age_seconds }
     }
 
     pub async fn write(&self, store: &dyn Store) -> Result<()> {
@@ -68,13 +70,8 @@ pub async fn read_records(store: &dyn Store) -> Result<Vec<ServerRecord>> {
     items.iter().map(parse).collect()
 }
 
-/// The servers other than `own`. `leased` are the addresses that have a Lease, and no change before `oldest` is kept.
-pub fn find_peers(
-    own: &ServerRecord,
-    mut records: Vec<ServerRecord>,
-    leased: &[SocketAddr],
-    oldest: i64,
-) -> Vec<Peer> {
+/// The servers other than `own`, which is a record of this moment. `leased` are the addresses that have a Lease.
+pub fn find_peers(own: &ServerRecord, mut records: Vec<ServerRecord>, leased: &[SocketAddr]) -> Vec<Peer> {
     records.retain(|record| (&record.name, record.address.port()) != (&own.name, own.address.port()));
     // Of the servers that have had one address, only the last can still be there.
     records.stable_sort_by_key(|record| std::cmp::Reverse(record.renewed));
@@ -82,12 +79,12 @@ pub fn find_peers(
     unclaimed.retain(|address| *address != own.address);
 
     let mut peers = Vec::new();
-    for ServerRecord { name, address, renewed, .. } in records {
+    for ServerRecord { name, address, renewed, max_age_seconds, .. } in records {
         let stopped = renewed.saturating_add_unsigned(RENEW_INTERVAL.as_secs());
         if unclaimed.contains(&address) {
             unclaimed.retain(|other| *other != address);
             peers.push(Peer { name, state: PeerState::Running(address) });
-        } else if stopped >= oldest {
+        } else if stopped.saturating_add(max_age_seconds) >= own.renewed {
             peers.push(Peer { name, state: PeerState::Stopped(stopped) });
         }
     }
@@ -107,12 +104,18 @@ mod tests {
     }
 
     fn record(name: &str, host: u8, renewed: i64) -> ServerRecord {
-        ServerRecord { format: FORMAT, name: name.to_owned(), address: address(host), renewed }
+        ServerRecord {
+            format: FORMAT,
+            name: name.to_owned(),
+            address: address(host),
+            renewed,
+            max_age_seconds: 4000,
+        }
     }
 
     #[test]
     fn format_1_is_read() {
-        let stored = br#"{"format":1,"name":"s1","address":"192.0.2.1:6443","renewed":1800000000}"#;
+        let stored = br#"{"format":1,"name":"s1","address":"192.0.2.1:6443","renewed":1800000000,"max_age_seconds":4000}"#;
         assert_eq!(ServerRecord::parse(stored).expect("a record"), record("s1", 1, 1_800_000_000));
     }
 
@@ -125,9 +128,10 @@ mod tests {
             record("running", 2, 9000),
             record("stopped", 3, 8000),
             record("forgotten", 4, 1000),
+            ServerRecord { max_age_seconds: 8000, ..record("thorough", 6, 1000) },
         ];
 
-        let peers = find_peers(&own, records, &[1, 2, 5].map(address), 5000);
+        let peers = find_peers(&own, records, &[1, 2, 5].map(address));
         let peers: Vec<_> = peers.iter().map(|peer| (peer.name.as_str(), &peer.state)).collect();
         assert_eq!(
             peers,
@@ -136,6 +140,7 @@ mod tests {
                 ("replaced", &PeerState::Stopped(7600)),
                 ("running", &PeerState::Running(address(2))),
                 ("stopped", &PeerState::Stopped(8600)),
+                ("thorough", &PeerState::Stopped(1600)),
             ]
         );
     }

@@ -17,6 +17,8 @@ use tokio::time::{sleep, timeout};
 use crate::server_condition::{ConditionChange, find_condition};
 
 const INTERVAL: Duration = Duration::from_secs(30);
+/// More nodes take further intervals. Each request passes through the API server, and is an entry in its audit log.
+const NODES_PER_INTERVAL: usize = 100;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const CONCURRENCY: usize = 16;
 /// A node that has stopped is no longer Ready by then.
@@ -96,7 +98,7 @@ impl KubeletAccess {
         let rounds = async {
             let mut records = BTreeMap::new();
             loop {
-                sleep(INTERVAL).await;
+                sleep(pause_between_rounds(records.len())).await;
                 if let Err(error) = self.try_all(&mut records).await {
                     // Without a store, every request to a kubelet fails too.
                     records.clear();
@@ -175,6 +177,11 @@ impl KubeletAccess {
     }
 }
 
+fn pause_between_rounds(nodes: usize) -> Duration {
+    let intervals = nodes.div_ceil(NODES_PER_INTERVAL).max(1);
+    INTERVAL.saturating_mul(intervals.try_into().unwrap_or(u32::MAX))
+}
+
 fn kubelet_port(node: &Node) -> Option<i32> {
     let endpoint = node.status.as_ref()?.daemon_endpoints.as_ref()?.kubelet_endpoint.as_ref()?;
     (endpoint.port > 0).then_some(endpoint.port)
@@ -211,6 +218,11 @@ mod tests {
             }
             reported
         }
+    }
+
+    #[test]
+    fn the_rate_of_requests_does_not_grow_with_a_large_cluster() {
+        assert_eq!([0, 100, 1000].map(|nodes| pause_between_rounds(nodes).as_secs()), [30, 30, 300]);
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::io;
 
 use host::ip_family::IpFamily;
-use host::tunables::sysctl;
 use pod_rules::node_problems::{PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM};
 
 use crate::findings::Finding;
@@ -49,8 +48,9 @@ pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
         let family = if cidr.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
         let path = host::forwarding::sysctl_name(family);
         let name = path.replace('/', ".");
-        match sysctl(path) {
-            Ok(0) => {}
+        // `host::tunables::sysctl` drops the error's number, from which the remedy follows.
+        match offload::fs::read_to_string(format!("/proc/sys/{path}")) {
+            Ok(value) if value.trim() == "0" => {}
             Ok(_) => continue,
             Err(error) => {
                 findings.push(failed_read(&name, &error));

@@ -27,7 +27,11 @@ pub fn find(freezer: &Freezer, pods: &PodSettings) -> Vec<Finding> {
             }
             // It is created with its first pod.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) => findings.push(failed_read(&format!("the state of the cgroup {group}"), &error)),
+            Err(error) => {
+                findings.push(failed_read(&format!("the state of the cgroup {group}"), &error));
+                // The others would repeat it.
+                break;
+            }
         }
     }
     findings

@@ -35,19 +35,15 @@ pub fn evaluate(failures: &[PodFailure], circumstances: Circumstances) -> Vec<Fi
         && let Some(failure) = of_one_class.iter().find(is_blamed)
     {
         let remedy = "Pods of another QoS class start, so check the limits and the state of this class's cgroup in kubepods.";
-        findings.push(finding(CONTAINER_PROBLEM, failure, remedy));
+        findings.push(finding(CONTAINER_PROBLEM, failure, remedy_for_errno(failure).unwrap_or(remedy)));
     }
     findings
 }
 
 fn evaluate_all_classes(failures: &[&PodFailure], circumstances: Circumstances) -> Vec<Finding> {
     if let Some(failure) = failures.iter().find(|failure| failure.blame == Blame::Node) {
-        let error = failure.errno.map(io::Error::from_raw_os_error);
-        return vec![finding(
-            PODS_CANNOT_START,
-            failure,
-            error.as_ref().map_or(remedies::UNKNOWN, remedies::for_error),
-        )];
+        let remedy = remedy_for_errno(failure).unwrap_or(remedies::UNKNOWN);
+        return vec![finding(PODS_CANNOT_START, failure, remedy)];
     }
 
     let may_be_network = circumstances.has_other_network || circumstances.is_cidr_full;
@@ -89,6 +85,10 @@ fn spans_namespaces(failures: &[&PodFailure]) -> bool {
     failures.iter().any(|failure| failure.namespace != failures[0].namespace)
 }
 
+fn remedy_for_errno(failure: &PodFailure) -> Option<&'static str> {
+    Some(remedies::for_error(&io::Error::from_raw_os_error(failure.errno?)))
+}
+
 fn finding(condition: &'static str, example: &PodFailure, remedy: &str) -> Finding {
     let class = example.only_class.map(|class| format!("{class} ")).unwrap_or_default();
     let message = format!("{class}pods keep failing to start, such as {}: {}", example.pod, example.error);
@@ -123,6 +123,19 @@ mod tests {
         let [finding] = &evaluate(&failures, Circumstances::default())[..] else { panic!("not one finding") };
         assert_eq!(finding.condition, CONTAINER_PROBLEM);
         assert!(finding.message.starts_with("BestEffort pods keep failing"), "{}", finding.message);
+    }
+
+    #[test]
+    fn a_full_disk_is_not_blamed_on_the_cgroup_of_a_class() {
+        const ENOSPC: i32 = 28;
+        let full = PodFailure {
+            only_class: Some("BestEffort"),
+            errno: Some(ENOSPC),
+            ..failure(&("a", Blame::Node))
+        };
+
+        let findings = evaluate(&[full], Circumstances::default());
+        assert!(findings[0].message.contains("Free space"), "{findings:?}");
     }
 
     #[test]

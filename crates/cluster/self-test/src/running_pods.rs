@@ -1,7 +1,7 @@
 //! Notices between tests that the pods which run have lost their network, whatever has changed: a route, a sysctl, a filter.
 //!
-//! From the network of one of them, it connects to the cluster's DNS. A NetworkPolicy may forbid that, so a failure is only a
-//! symptom, which asks for a self-test.
+//! From the network of one of them, it queries the cluster's DNS. A NetworkPolicy may forbid that, so a failure is only a
+//! symptom, which asks for a self-test. A TCP connection would prove less: a service mesh accepts it inside the pod.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,14 +12,12 @@ use cri::messages::{ListPodSandboxRequest, PodSandboxState};
 use tokio::time::sleep;
 
 use crate::node::{TestedNode, test_labels};
-use crate::probes::Probe;
 use crate::traffic;
 
 const INTERVAL: Duration = Duration::from_secs(30);
 const LIMIT: Duration = Duration::from_secs(2);
 /// So many pods are tried in one round, until one gets through.
 const MAX_PODS: usize = 3;
-const DNS_PORT: u16 = 53;
 
 /// Adds a symptom whenever pods stop getting through.
 pub async fn watch(node: Arc<TestedNode>, symptoms: Arc<AtomicU64>) {
@@ -58,7 +56,7 @@ async fn is_any_connected(node: &TestedNode, position: &mut usize) -> Result<Opt
     for _ in 0..ids.len() {
         *position %= ids.len();
         if let Some(pod) = traffic::open_network(node, ids[*position].clone()).await? {
-            if Probe::Connect((dns, DNS_PORT).into()).send(node, &pod.network, LIMIT).await.is_ok() {
+            if traffic::dns_query(node, dns).send(node, &pod.network, LIMIT).await.is_ok() {
                 return Ok(Some(true));
             }
             failures += 1;

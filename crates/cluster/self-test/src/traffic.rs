@@ -188,14 +188,18 @@ async fn cluster_targets(node: &TestedNode) -> Result<Vec<Target>> {
     let mut targets = Vec::new();
     let dns_addresses = node.dns_addresses.borrow().clone().context("DNS has not read the Services yet")?;
     for server in dns_addresses {
-        let name = format!("kubernetes.default.svc.{}", node.settings.cluster_domain);
-        targets.push(Target { name: format!("DNS at {server}"), probe: Probe::Resolve { server, name } });
+        targets.push(Target { name: format!("DNS at {server}"), probe: dns_query(node, server) });
     }
 
     if node.settings.kube_proxy {
         targets.push(api_server_target(node).await?);
     }
     Ok(targets)
+}
+
+/// A query for a name that every cluster has.
+pub fn dns_query(node: &TestedNode, server: IpAddr) -> Probe {
+    Probe::Resolve { server, name: format!("kubernetes.default.svc.{}", node.settings.cluster_domain) }
 }
 
 /// Pods use the Service. A firewall such as ufw may well keep them from the server's own address.
@@ -282,7 +286,7 @@ async fn probe_targets(node: &TestedNode, sender: &TestPod, targets: &[Target], 
     let causes = preflight::firewall_problems(&node.setup, false).await;
     let fallback = "Look for a rule that drops packets from skiff-pods (nft list ruleset), for a route over the pods' \
                     addresses or a routing rule of a VPN (ip route; ip rule), and for a changed arp_ignore or rp_filter (sysctl \
-                    net.ipv4.conf). If only the API server is out of reach, check its --advertise-address.";
+                    net.ipv4.conf). If only the API server is out of reach, check its --advertise-address and --bind-address.";
     let message = format!("a pod does not reach {}", unreached.join(", "));
     Check::failed(POD_NETWORK_PROBLEM, &message, &causes, fallback)
 }

@@ -211,7 +211,11 @@ fn a_node_notices_between_its_tests_what_breaks_running_pods() {
     wait_for_explanation(&cluster, "node/skiff-node", "Allow TCP port 10250");
     wait_for_taints(&cluster, "");
 
-    // The kernel announces no change of this sysctl, and the pod has no probe.
+    // The kernel announces no change of this sysctl, and the pod has no probe. It accepts its own connections, as in a mesh.
+    cluster.inside(
+        "for pid in $(pgrep -f 'http[d] -f'); do nsenter -t $pid -n nft \
+         'table ip mesh { chain out { type nat hook output priority -100; tcp dport 53 redirect to :80; }; }'; done",
+    );
     cluster.inside("sysctl -w net.ipv4.conf.skiff-pods.arp_ignore=8");
     cluster.inside("for pid in $(pgrep -f 'http[d] -f'); do nsenter -t $pid -n ip neigh flush all; done");
     wait_for_message(&cluster, "a pod does not reach DNS");

@@ -85,7 +85,7 @@ impl State {
             "nodes"
                 if node_problems::ALL
                     .iter()
-                    .chain([&node_problems::SERVER_PROCESS_PROBLEM])
+                    .chain([&node_problems::SERVER_PROCESS_PROBLEM, &node_problems::KUBELET_UNREACHABLE])
                     .any(|problem| condition_status(object, problem) == "True") =>
             {
                 State::new(Health::Broken, "Has a problem")

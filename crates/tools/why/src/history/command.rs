@@ -40,7 +40,7 @@ pub struct HistoryCommand {
     /// With --revert, undo the change that has this revision instead of the last one; later changes stay
     #[arg(long, value_name = "REVISION", requires = "revert", conflicts_with = "contents")]
     change: Option<u64>,
-    /// Revert even what a program keeps for itself, such as Helm's record of a release, or what can cost a volume's data; recreate a PVC whose files are gone
+    /// Revert even what a program keeps for itself, such as Helm's record of a release, or what can cost a volume's data; recreate a PVC whose files are gone, or contents that may be outdated
     #[arg(long, requires = "revert")]
     force: bool,
     /// List the objects that were deleted with a namespace; with --revert, recreate the namespace and them

@@ -56,7 +56,8 @@ pub fn is_current(entry: &Entry, current: Option<&Value>) -> bool {
     let (after, current) = (&after["metadata"], &current["metadata"]);
 
     let is_same = |field: &str| !current[field].is_null() && current[field] == after[field];
-    current["resourceVersion"] == entry.revision.to_string() || (is_same("uid") && is_same("generation"))
+    let revision = current["resourceVersion"].as_str().and_then(|text| text.parse().ok());
+    revision == Some(entry.revision) || (is_same("uid") && is_same("generation"))
 }
 
 #[cfg(test)]

@@ -124,6 +124,19 @@ pub fn is_store_down(problems: &[Explanation]) -> bool {
     problems.iter().flat_map(|problem| &problem.causes).any(|cause| cause.what.starts_with(STORE_CHECK))
 }
 
+/// The failure of the store's check in the text of `/healthz?verbose`.
+pub fn store_failure(report: &str) -> Option<Explanation> {
+    failed_checks(report)
+        .into_iter()
+        .find(|cause| cause.what.starts_with(STORE_CHECK))
+        .and_then(of_api_server)
+}
+
+/// The same for a server that cannot be asked.
+pub fn silent_store(outcome: &str) -> Option<Explanation> {
+    of_api_server(failed_check(&format!("{STORE_CHECK}{outcome}"), false))
+}
+
 /// Whether the store's check fails in the text of `/healthz?verbose`.
 pub fn reports_store_down(report: &str) -> bool {
     report.lines().filter_map(|line| line.strip_prefix("[-]")).any(|failure| failure.starts_with(STORE_CHECK))
@@ -179,7 +192,7 @@ fn failed_check(failure: &str, has_disk_failed: bool) -> Cause {
     } else {
         "Read the server's log."
     };
-    cause.fix(fix)
+    cause.topic(failure.split(' ').next().unwrap_or_default()).fix(fix)
 }
 
 fn timestamp(value: &Value) -> Option<Timestamp> {
@@ -219,7 +232,7 @@ fn lasting_problems<'a>(
         if is_repeated && !is_resolved {
             let message = Quoted::new(event["message"].str_or_empty());
             let cause = Cause::new(text!("{}: {}", Text::from(*what), message));
-            found.push((node, cause.of_kind(CauseKind::LastingProblem).fix(*fix)));
+            found.push((node, cause.of_kind(CauseKind::LastingProblem).topic(reason).fix(*fix)));
         }
     }
     found
@@ -242,6 +255,7 @@ fn wrong_clock(lease: &Value) -> Option<(&str, Cause)> {
 
     let direction = Text::from(if skew.is_positive() { "ahead of" } else { "behind" });
     let cause = Cause::new(text!("its clock is {} s {} the server's", skew.as_secs().abs(), direction))
+        .topic("clock")
         .fix("Synchronize the clocks, for example with `timedatectl set-ntp true`. Certificates and tokens depend on them.");
     Some((lease["metadata"]["name"].as_str()?, cause))
 }
@@ -255,6 +269,7 @@ fn unsupported_releases<'a>(nodes: &'a [Value], server: &str) -> Vec<(&'a str, C
                 "its release does not work with the server's: {}",
                 Quoted::new(&error.to_string())
             ))
+            .topic("release")
             .fix("Run `skiff upgrade` on the older machine, one release at a time.");
             found.push((node.str_at("/metadata/name"), cause));
         }

@@ -18,7 +18,7 @@ use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, expl
 use crate::reach::explain_connection;
 use crate::requests::{self, Error};
 use crate::tree::{brief_note, print_list};
-use crate::unseen::merge_forbidden;
+use crate::unseen::{Unseen, merge_forbidden};
 
 const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: `journalctl -u skiff-server` on its machine, or \
     `skiff cluster export-logs` for a local cluster.\n\
@@ -48,7 +48,34 @@ pub struct WhyFlags {
     /// Output format
     #[arg(long, short = 'o', value_enum, default_value_t)]
     output: Output,
+    /// Exit with 1 if there is a problem, with 2 after an error, and with 3 if there is none but not everything could be read
+    #[arg(long)]
+    pub exit_code: bool,
 }
+
+/// What the command has printed, if that is not "all is well". With `--exit-code`, it is returned as an error.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum Verdict {
+    /// Its exit status is 1.
+    #[error("there are problems")]
+    Problems = 1,
+    /// Its exit status is 3.
+    #[error("not everything could be read")]
+    Incomplete = 3,
+}
+
+impl Verdict {
+    fn of(has_problem: bool, unseen: &[Unseen]) -> Option<Verdict> {
+        if has_problem {
+            Some(Verdict::Problems)
+        } else {
+            (!unseen.is_empty()).then_some(Verdict::Incomplete)
+        }
+    }
+}
+
+/// The output, and what it says.
+type Report = (String, Option<Verdict>);
 
 /// Output formats.
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
@@ -76,7 +103,8 @@ async fn explain_and_print(flags: WhyFlags, data_dir: fn() -> Result<PathBuf>) -
     };
 
     match output {
-        Ok(output) => print(&output),
+        Ok((output, Some(verdict))) if flags.exit_code => print(&output).and(Err(verdict.into())),
+        Ok((output, _)) => print(&output),
         Err(error @ Error::Api(kube::Error::Service(_))) => {
             bail!("cannot reach {}: {error}\n{UNREACHABLE_REMEDY}", session.address)
         }
@@ -107,7 +135,7 @@ pub fn print(output: &str) -> Result<()> {
     }
 }
 
-async fn report_object(session: &Session, flags: &WhyFlags) -> Result<String, Error> {
+async fn report_object(session: &Session, flags: &WhyFlags) -> Result<Report, Error> {
     let Session { client, namespace, .. } = session;
     let query = ObjectQuery::parse(&flags.object.join("/"))?;
     let outcome = match &flags.to {
@@ -123,13 +151,14 @@ async fn report_object(session: &Session, flags: &WhyFlags) -> Result<String, Er
     };
 
     explanation.select_cluster(&session.cluster_flags);
-    Ok(match flags.output {
+    let output = match flags.output {
         Output::Json => terminal::json(&explanation.to_object(namespace)) + "\n",
         Output::Text => explanation.to_string(),
-    })
+    };
+    Ok((output, Verdict::of(explanation.has_problem(), &explanation.unseen)))
 }
 
-async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, Error> {
+async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<Report, Error> {
     let client = &session.client;
     let namespace = if flags.all_namespaces { None } else { Some(session.namespace.as_str()) };
     let (all, mut unseen) = explain_problems_and_notes(client, namespace, MAX_OTHER_BYTES_IN_COMMAND).await?;
@@ -158,7 +187,8 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, 
     }
 
     let extent = if unseen.is_empty() { "" } else { ", among what could be read" };
-    Ok(match (flags.output, namespace) {
+    let verdict = Verdict::of(!found.is_empty(), &unseen);
+    let output = match (flags.output, namespace) {
         (Output::Json, _) => {
             let items: Vec<Value> = found.iter().map(|one| one.to_object(&one.namespace)).collect();
             let unseen = Vec::from_iter(unseen.iter().map(|unseen| unseen.to_text().verbatim()));
@@ -168,7 +198,8 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<String, 
         _ if !found.is_empty() => print_list(found),
         (_, Some(namespace)) => format!("No problems found in namespace {namespace}{extent}.\n"),
         (_, None) => format!("No problems found{extent}.\n"),
-    })
+    };
+    Ok((output, verdict))
 }
 
 /// Fails if the namespace is known not to exist. The user need not be allowed to read it.

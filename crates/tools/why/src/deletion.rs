@@ -7,6 +7,7 @@ use pod_rules::status;
 use serde_json::{Value, json};
 
 use crate::cause_kind::CauseKind;
+use crate::culprit::{self, ObjectName};
 use crate::explanation::{Cause, Reference, merge_causes};
 use crate::helm_charts;
 use crate::local_volumes::stranded;
@@ -209,6 +210,7 @@ fn pod_termination_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Cause {
             ));
             let fix = "Bring the node back. The pod may still run there, and two copies of it can corrupt their data. \
                        Only if the machine is powered off for good";
+            let cause = cause.blame(ObjectName::node(node)).topic(culprit::READY);
             cause.fix(fix).command(Effect::MayFix, force_delete)
         }
         _ => {

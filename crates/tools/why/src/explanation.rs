@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 
 use crate::advice::Advice;
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
+pub(crate) use crate::culprit::object_label;
 use crate::hazards;
 use crate::remedy::{self, Command, Effect, Suggestion};
 use crate::text::Text;
@@ -73,6 +75,10 @@ pub struct Cause {
     pub(crate) essence: Option<Text>,
     /// If set, this is a placeholder for the problems of these objects, if they have any.
     pub(crate) reference: Option<Reference>,
+    /// The object whose own problem this is, if not that of the cause above it.
+    pub(crate) culprit: Option<Box<ObjectName>>,
+    /// Sets it apart from problems that its culprit may have at the same time.
+    pub(crate) topic: Option<Box<str>>,
 }
 
 /// Objects that are not in the snapshot. A resource is named as for kubectl: `deployments.apps`.
@@ -165,6 +171,14 @@ impl Cause {
 
     pub(crate) fn of_kind(self, kind: CauseKind) -> Cause {
         Cause { kind, ..self }
+    }
+
+    pub(crate) fn blame(self, culprit: ObjectName) -> Cause {
+        Cause { culprit: Some(Box::new(culprit)), ..self }
+    }
+
+    pub(crate) fn topic(self, topic: &str) -> Cause {
+        Cause { topic: Some(topic.into()), ..self }
     }
 
     /// Adds what exists in place of what is missing.
@@ -418,7 +432,13 @@ impl Explanation {
     pub(crate) fn into_cause(self, namespace: &str) -> Cause {
         let other_namespace = if self.namespace == namespace { "" } else { &self.namespace };
         let label = object_label(&self.kind, other_namespace, &self.name);
-        Cause::summary(self.state, self.causes).about(label)
+        let culprit = self.object_name();
+        Cause::summary(self.state, self.causes).about(label).blame(culprit)
+    }
+
+    /// The explained object.
+    pub fn object_name(&self) -> ObjectName {
+        ObjectName::new(&self.kind, &self.namespace, &self.name)
     }
 
     /// Converts it to an API object in the requested namespace.
@@ -497,11 +517,6 @@ fn has_cause(tree: &[Cause], wanted: &Cause) -> bool {
 
 fn verbatim(texts: &[Text]) -> Vec<String> {
     texts.iter().map(Text::verbatim).collect()
-}
-
-/// How a cause names an object: `Service shop/web`.
-pub(crate) fn object_label(kind: &str, namespace: &str, name: &str) -> Text {
-    if namespace.is_empty() { text!("{} {}", kind, name) } else { text!("{} {}/{}", kind, namespace, name) }
 }
 
 /// The state of an object and its problems.

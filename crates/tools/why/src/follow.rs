@@ -14,6 +14,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
 use crate::evidence::Evidence;
 use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
 use crate::pruning::{self, MAX_EXPLANATION_BYTES};
@@ -312,6 +313,7 @@ impl<'a> Follower<'a> {
                         Ok(vec![
                             missing
                                 .of_kind(CauseKind::MissingObject)
+                                .blame(ObjectName::new(&resource_path.kind, namespace, name))
                                 .fix("Create it, or correct the reference to it."),
                         ])
                     }

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::advice::Advice;
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
 use crate::explanation::{Cause, Reference};
 use crate::log_lines::mentions;
 use crate::remedy::Effect;
@@ -127,6 +128,7 @@ pub fn pull_cause(container: &ContainerSubject<'_>, reason: &str, message: &str)
     let image = container.spec.str_field("image");
     let cause = Cause::new(text!("its image {} is not available: {}", image, Quoted::new(message)))
         .of_kind(CauseKind::UnavailableImage)
+        .blame(ObjectName::new("Image", container.pod.namespace(), image))
         .because(unusable_pull_secrets(container.pod, image));
     if reason == "InvalidImageName" {
         return cause.fix(if image.contains(['$', '{', '<']) {

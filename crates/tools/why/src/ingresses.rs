@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::advice::{Name, advice};
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Diagnosis};
 use crate::policy_path::{self, Peer};
@@ -165,7 +166,7 @@ pub fn backend_causes(snapshot: &ClusterSnapshot, ingress: &Value, backend: &Bac
         because.extend(blocked_controller(snapshot, &service, &ports[index]));
     }
     if !because.is_empty() {
-        causes.push(Cause::summary(state, because).required());
+        causes.push(Cause::summary(state, because).required().blame(ObjectName::of(&service)));
     }
     causes.into_iter().map(|cause| cause.about(text!("Service {}", name))).collect()
 }

@@ -8,7 +8,16 @@ pub struct LastingProblem {
     pub fix: &'static str,
 }
 
-static LASTING_PROBLEMS: [LastingProblem; 9] = [
+/// A server's messages do not reach its `--notify-url`.
+pub const NOTIFICATIONS_FAILED: Problem =
+    Problem { reason: "NotificationsFailed", resolved_reason: "NotificationsDelivered" };
+
+static LASTING_PROBLEMS: [LastingProblem; 10] = [
+    LastingProblem {
+        problem: NOTIFICATIONS_FAILED,
+        what: "its server cannot send notifications",
+        fix: "Check the receiver, and that server's --notify-url and --notify-format. The messages wait. To try it: skiff notify test",
+    },
     LastingProblem {
         problem: network_policy::DEGRADED,
         what: "it cannot enforce NetworkPolicies as they are written",

@@ -18,6 +18,8 @@
 //! A remedy can do damage too. `suspects` decides which changes are offered for undoing, and [`hazards`] which writes
 //! destroy something or do not last. `refusals` withdraws those that would not be admitted.
 //!
+//! For notifications, [`examine`] takes one namespace at a time, and `root_causes` groups problems by their `culprit`.
+//!
 //! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
 
 #[macro_use]
@@ -41,6 +43,7 @@ mod cluster;
 pub mod command;
 mod conditions;
 mod containers;
+mod culprit;
 mod deletion;
 mod dependencies;
 mod devices;
@@ -48,6 +51,7 @@ mod diff;
 mod edits;
 mod event_log;
 mod evidence;
+mod examination;
 mod explanation;
 mod file_errors;
 mod follow;
@@ -92,6 +96,7 @@ mod refusals;
 mod remedy;
 mod requests;
 mod resource_claims;
+mod root_causes;
 mod route;
 mod rules;
 mod runtime_socket;
@@ -118,23 +123,27 @@ mod workloads;
 
 pub use advice::Advice;
 pub use cause_kind::CauseKind;
-pub use cluster::reports_store_down;
+pub use cluster::{reports_store_down, silent_store, store_failure};
+pub use culprit::ObjectName;
 pub use dependencies::AddressOrigin;
 pub use event_log::EventLog;
 pub use evidence::Evidence;
+pub use examination::{Examination, examine};
 pub use explanation::{Cause, Explanation, Severity};
 pub use ingresses::{
     CONTROLLER_LABELS as INGRESS_CONTROLLER_LABELS, backends as ingress_backends, class_of as ingress_class,
 };
 pub use kubeconfig::{KubeconfigFlags, Session};
 pub use last_known::LastKnownReader;
-pub use metering::decoded_size;
+pub use lasting_problems::NOTIFICATIONS_FAILED;
+pub use metering::{decoded_size, with_busy_time};
 pub use policy_path::stable_labels;
-pub use query::{ObjectQuery, explain_object, explain_problems, explain_unhealthy};
+pub use query::{ObjectQuery, SILENCE_ANNOTATION, explain_object, explain_problems, explain_unhealthy};
 pub use reach::explain_connection;
 pub use reader::{ResourcePath, discover, read_health};
 pub use remedy::{Action, Command, Effect, Verb, select_cluster};
-pub use requests::{Error, read as read_json, read_text};
+pub use requests::{Error, list_metadata, read as read_json, read_text};
+pub use root_causes::{Passage, RootCause};
 pub use rules::explain;
 pub use snapshot::{ClusterSnapshot, DraView, NetworkView, decode_as};
 pub use sources::{PodSource, pod_sources};

@@ -1,11 +1,15 @@
 //! Limits what one command reads. The users whose objects it reads decide how many there are, and how large.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
 use kube::Client;
+use tokio::time::Instant;
 use tower::BoxError;
 
 use crate::text::Text;
@@ -82,6 +86,20 @@ pub fn decoded_size(json: &[u8]) -> u64 {
         _ => 1,
     };
     json.iter().map(size).sum()
+}
+
+/// Also returns for how long `work` ran, without the time that it waited.
+pub async fn with_busy_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
+    let mut work = pin!(work);
+    let mut busy_time = Duration::ZERO;
+    let output = poll_fn(|context| {
+        let started = Instant::now();
+        let poll = work.as_mut().poll(context);
+        busy_time += started.elapsed();
+        poll
+    })
+    .await;
+    (output, busy_time)
 }
 
 #[cfg(test)]

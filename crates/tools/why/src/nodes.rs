@@ -5,6 +5,7 @@ use pod_rules::node_problems;
 use serde_json::Value;
 
 use crate::cause_kind::CauseKind;
+use crate::culprit::{self, ObjectName};
 use crate::explanation::{Cause, Diagnosis};
 use crate::local_volumes::disk;
 use crate::node_state::{DISK_PRESSURE, is_cordoned, is_of_local_cluster, problem_conditions, readiness};
@@ -137,7 +138,11 @@ pub fn condition_cause(node: &Node, condition: &NodeCondition) -> Cause {
         }
         (kind, status) => Cause::new(text!("its condition {} is {}: {}", kind, status, message)),
     };
-    cause.of_kind(CauseKind::FailingCondition)
+
+    // What else a node reports while it is not ready is a part of that.
+    let topic = if readiness(node) == "True" { &condition.type_ } else { culprit::READY };
+    let name = node.metadata.name.as_deref().unwrap_or_default();
+    cause.of_kind(CauseKind::FailingCondition).blame(ObjectName::node(name)).topic(topic)
 }
 
 /// Whether the pod's node has stopped reporting, so that its status is no longer known.

@@ -42,6 +42,14 @@ const BY_METADATA: [&str; 13] = [
     "serviceaccounts",
 ];
 
+/// Which objects are listed.
+#[derive(Clone, Copy)]
+pub enum Extent<'a> {
+    All,
+    Namespace(&'a str),
+    ClusterScoped,
+}
+
 /// What was read, and what could not be.
 #[derive(Default)]
 pub struct Listing {
@@ -68,7 +76,7 @@ struct Lister<'a> {
 /// Lists all but the `known` resources, until the responses decode to `max_bytes`.
 pub async fn list(
     client: &Client,
-    namespace: Option<&str>,
+    extent: Extent<'_>,
     known: &[BuiltInResource],
     events: &[Event],
     max_bytes: u64,
@@ -82,7 +90,7 @@ pub async fn list(
     let warned = events.iter().filter(|event| warnings::is_warning(event));
     let lister = Lister {
         client,
-        namespace,
+        namespace: if let Extent::Namespace(namespace) = extent { Some(namespace) } else { None },
         resources: &resources,
         warned: warned.map(subject_key).collect_btree(),
         max_bytes,
@@ -92,7 +100,7 @@ pub async fn list(
     // Those with a status come first, in case the limit is reached.
     let (last, first): (Vec<_>, Vec<_>) = resources
         .iter()
-        .filter(|resource| is_wanted(resource, namespace, known))
+        .filter(|resource| is_wanted(resource, extent, known))
         .partition(|resource| is_listed_by_metadata(resource));
     let wanted = [first, last].concat();
     let lists = Vec::from_iter(wanted.iter().map(|resource| lister.list(resource)));
@@ -135,11 +143,16 @@ fn is_listed_by_metadata(resource: &ListableResource) -> bool {
     is_built_in(resource) && BY_METADATA.contains(&resource.plural.as_str())
 }
 
-fn is_wanted(resource: &ListableResource, namespace: Option<&str>, known: &[BuiltInResource]) -> bool {
+fn is_wanted(resource: &ListableResource, extent: Extent<'_>, known: &[BuiltInResource]) -> bool {
     let is_known =
         known.iter().any(|known| known.plural == resource.plural && known.group() == resource.group);
     let is_event = resource.plural == "events" && is_built_in(resource);
-    !is_known && !is_event && (resource.path.is_namespaced || namespace.is_none())
+    let is_within = match extent {
+        Extent::All => true,
+        Extent::Namespace(_) => resource.path.is_namespaced,
+        Extent::ClusterScoped => !resource.path.is_namespaced,
+    };
+    !is_known && !is_event && is_within
 }
 
 /// Skiff's components report on a manifest by the name of a ConfigMap, which need not exist.

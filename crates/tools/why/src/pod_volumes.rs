@@ -8,6 +8,7 @@ use scheduler::volumes::Conflict;
 use serde_json::json;
 
 use crate::advice::{Name, advice};
+use crate::culprit::ObjectName;
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::log_lines::mentions;
 use crate::remedy::Effect;
@@ -39,7 +40,8 @@ pub fn pvcs_without_data(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         let Some(claim) = pvc_named(snapshot, &used.claim) else { continue };
         let loss = missing_data::causes(snapshot, claim);
         if !loss.is_empty() {
-            let cause = Cause::step(missing_data::STATE, loss);
+            let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+            let cause = Cause::step(missing_data::STATE, loss).blame(ObjectName::pvc(namespace, &used.claim));
             causes.push(cause.about(text!("PersistentVolumeClaim {}", used.claim)));
         }
     }
@@ -49,6 +51,7 @@ pub fn pvcs_without_data(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
 fn blocking_pvc(snapshot: &ClusterSnapshot, pod: &Pod, used: &volumes::PvcUse) -> Option<Cause> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
+    let culprit = || ObjectName::pvc(namespace, &used.claim);
 
     if let Some(hold) = pvc_named(snapshot, &used.claim).and_then(local_volumes::hold) {
         return Some(hold.about(text!("PersistentVolumeClaim {}", used.claim)));
@@ -68,7 +71,9 @@ fn blocking_pvc(snapshot: &ClusterSnapshot, pod: &Pod, used: &volumes::PvcUse) -
             let intended = PVC.find_intended(snapshot, namespace, &used.claim);
             let missing =
                 Cause::new(text!("its PVC {} does not exist", used.claim)).because(Vec::from_iter(intended));
-            return Some(missing.fix("Create it in the pod's namespace, or correct claimName."));
+            return Some(
+                missing.blame(culprit()).fix("Create it in the pod's namespace, or correct claimName."),
+            );
         }
         Some(claim) if claim.metadata.deletion_timestamp.is_some() => {
             let because = Reference::object("persistentvolumeclaims", namespace, &used.claim);
@@ -76,7 +81,7 @@ fn blocking_pvc(snapshot: &ClusterSnapshot, pod: &Pod, used: &volumes::PvcUse) -
         }
         Some(claim) => match diagnose_pvc(snapshot, claim) {
             Some((_, causes)) if causes.is_empty() => return None,
-            Some((state, causes)) => Cause::summary(state, causes),
+            Some((state, causes)) => Cause::summary(state, causes).blame(culprit()),
             None if status::node_name(pod).is_empty() => return None,
             None => Cause::new("waits for the scheduler, which never sees a pod with spec.nodeName")
                 .fix("Select the node with a nodeSelector instead."),

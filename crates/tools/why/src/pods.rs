@@ -7,6 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use pod_rules::status;
 
+use crate::culprit::{self, ObjectName};
 use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::local_volumes::{disk, stranded};
 use crate::log_lines::mentions;
@@ -80,10 +81,7 @@ fn failure_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         "Evicted" if mentions(message, &[" limit"]) => {
             cause.fix("Raise resources.limits.ephemeral-storage, or write less.")
         }
-        "Evicted" => match disk::explain_eviction(snapshot, pod, message, &cause) {
-            Some(by_volumes) => by_volumes,
-            None => cause.fix("Its node was under resource pressure. Set requests that match its usage."),
-        },
+        "Evicted" => eviction_under_pressure(snapshot, pod, message, cause),
         "SysctlForbidden" => cause.fix(
             "Remove that sysctl from the pod, or allow it on the node with --kubelet-arg allowed-unsafe-sysctls=NAME.",
         ),
@@ -94,6 +92,20 @@ fn failure_causes(snapshot: &ClusterSnapshot, pod: &Pod) -> Vec<Cause> {
         "DeadlineExceeded" => cause.fix("Raise activeDeadlineSeconds, or find out what takes so long."),
         _ => cause,
     }]
+}
+
+fn eviction_under_pressure(snapshot: &ClusterSnapshot, pod: &Pod, message: &str, cause: Cause) -> Cause {
+    let cause = match disk::explain_eviction(snapshot, pod, message, &cause) {
+        Some(by_volumes) => by_volumes,
+        None => cause.fix("Its node was under resource pressure. Set requests that match its usage."),
+    };
+
+    // Other pods stay as they are after the pressure has ended, so they are a problem of their own.
+    if culprit::controller(&pod.metadata).is_none_or(|owner| owner.kind == "Job") {
+        return cause;
+    }
+    let condition = if mentions(message, &["memory"]) { "MemoryPressure" } else { node_state::DISK_PRESSURE };
+    cause.blame(ObjectName::node(status::node_name(pod))).topic(condition)
 }
 
 fn node_cause(snapshot: &ClusterSnapshot, pod: &Pod) -> Option<Cause> {
@@ -271,5 +283,6 @@ fn problem_of_replicas(snapshot: &ClusterSnapshot, group: &[&Pod]) -> Option<Cau
     }
 
     let objects = group.iter().map(|pod| pod_label(pod)).collect();
-    Some(Cause { objects, ..Cause::summary(state, merge_causes(because)) })
+    let cause = Cause { objects, ..Cause::summary(state, merge_causes(because)) };
+    Some(cause.blame(culprit::workload_of(snapshot, oldest)).topic(culprit::PODS))
 }

@@ -12,10 +12,13 @@ use pod_rules::status;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
-use crate::explanation::{Cause, Explanation, PROBLEM};
+use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
+use crate::explanation::{Cause, Explanation, PROBLEM, has_kind};
 use crate::follow::Follower;
 use crate::last_known::LastKnownReader;
 use crate::metering::{MAX_COMMAND_BYTES, metered};
+use crate::other_kinds::Extent;
 use crate::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_collections};
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
@@ -39,7 +42,7 @@ const OPTIONAL: [BuiltInResource; 5] = [
     BuiltInResource { prefix: "apis/policy/v1", plural: "poddisruptionbudgets" },
 ];
 /// Listed with all namespaces.
-const CLUSTER_SCOPED: [BuiltInResource; 4] = [
+pub(crate) const CLUSTER_SCOPED: [BuiltInResource; 4] = [
     BuiltInResource { prefix: "api/v1", plural: "nodes" },
     BuiltInResource { prefix: "api/v1", plural: "namespaces" },
     BuiltInResource { prefix: "api/v1", plural: "persistentvolumes" },
@@ -47,9 +50,12 @@ const CLUSTER_SCOPED: [BuiltInResource; 4] = [
 ];
 
 /// What the objects of all other kinds may take once they are decoded: in the API server, in the console, and in the command.
-const MAX_OTHER_BYTES_IN_SERVER: u64 = 32 << 20;
+pub(crate) const MAX_OTHER_BYTES_IN_SERVER: u64 = 32 << 20;
 const MAX_OTHER_BYTES_IN_CONSOLE: u64 = 128 << 20;
 pub(crate) const MAX_OTHER_BYTES_IN_COMMAND: u64 = 1 << 30;
+
+/// On an object or a namespace, it keeps their problems from being sent as notifications.
+pub const SILENCE_ANNOTATION: &str = "skiff.dev/silence";
 
 /// The object to explain, as the user named it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -170,7 +176,7 @@ pub fn explain_unhealthy<'a>(
 async fn list_unhealthy(client: &Client, namespace: Option<&str>) -> Result<Problems, Error> {
     let source = LastKnownReader::new(client);
     let client = &metered(&source.client, MAX_COMMAND_BYTES);
-    let Found { explanations: mut found, mut unseen } =
+    let Found { explanations: mut found, mut unseen, .. } =
         find_unhealthy(client, namespace, MAX_OTHER_BYTES_IN_SERVER).await?;
 
     let mut problems = cluster::problems(client, namespace, &mut unseen).await;
@@ -227,7 +233,7 @@ pub(crate) async fn explain_problems_and_notes(
 }
 
 /// Puts the cluster's own problems first. A Node is explained once.
-fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
+pub(crate) fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>) {
     for problem in problems.into_iter().rev() {
         match found.iter_mut().find(|known| known.kind == problem.kind && known.name == problem.name) {
             Some(known) => {
@@ -242,11 +248,33 @@ fn add_cluster_problems(found: &mut Vec<Explanation>, problems: Vec<Explanation>
 }
 
 /// The result of examining all objects.
-struct Found {
+pub(crate) struct Found {
     /// Of those that have a problem or a note, worst first.
-    explanations: Vec<Explanation>,
+    pub explanations: Vec<Explanation>,
     /// What could not be read.
-    unseen: Vec<Unseen>,
+    pub unseen: Vec<Unseen>,
+    /// Whether that includes whole kinds.
+    pub lacks_kinds: bool,
+    /// The objects whose explanation is incomplete.
+    pub unexamined: BTreeSet<ObjectName>,
+    pub silences: BTreeMap<ObjectName, String>,
+}
+
+pub(crate) fn silences(objects: &[Value]) -> BTreeMap<ObjectName, String> {
+    let mut silences = BTreeMap::new();
+    for object in objects {
+        if let Some(value) = meta::annotation(object, SILENCE_ANNOTATION) {
+            silences.insert(ObjectName::of(object), value.to_owned());
+        }
+    }
+    silences
+}
+
+/// An object that its namespace's limit leaves out has no state.
+pub(crate) fn is_incomplete(explanation: &Explanation) -> bool {
+    !explanation.unseen.is_empty()
+        || explanation.state.size() == 0
+        || has_kind(&explanation.causes, CauseKind::NotExamined)
 }
 
 fn add_new(known: &mut Vec<Unseen>, further: impl IntoIterator<Item = Unseen>) {
@@ -267,7 +295,7 @@ fn troubled_nodes(snapshot: &ClusterSnapshot) -> Vec<Value> {
     nodes.filter_map(|node| to_json_value(&**node).ok()).collect()
 }
 
-async fn find_unhealthy(
+pub(crate) async fn find_unhealthy(
     client: &Client,
     namespace: Option<&str>,
     max_other_bytes: u64,
@@ -296,11 +324,13 @@ async fn find_unhealthy(
     }
 
     let known = [&WORKLOADS[..], &REQUIRED, &OPTIONAL, &CLUSTER_SCOPED].concat();
+    let extent = namespace.map_or(Extent::All, Extent::Namespace);
     let others =
-        other_kinds::list(client, namespace, &known, cluster_snapshot.events.all(), max_other_bytes).await;
+        other_kinds::list(client, extent, &known, cluster_snapshot.events.all(), max_other_bytes).await;
     unseen.extend(others.unseen);
     all.extend(others.objects.into_iter().filter(|object| !helm_releases::is_unsettled(object)));
     all.extend(helm_releases::read_unsettled(client, namespace.unwrap_or_default(), &mut unseen).await);
+    let lacks_kinds = !unseen.is_empty();
 
     // The events about objects without a namespace are in some namespace all the same.
     let mut shared = cluster_snapshot.cluster_scoped();
@@ -319,8 +349,10 @@ async fn find_unhealthy(
     }
 
     let mut found = Vec::new();
+    let mut unexamined = BTreeSet::new();
     for explanation in follower.diagnose(&objects).await {
         let explanation = follower.complete(explanation).await;
+        unexamined.extend(is_incomplete(&explanation).then(|| explanation.object_name()));
         if !explanation.has_problem() {
             add_new(&mut unseen, explanation.unseen.iter().cloned());
         }
@@ -335,7 +367,7 @@ async fn find_unhealthy(
             || explanation.kind.ends_with("WebhookConfiguration");
         (Reverse(explanation.severity()), is_dependent)
     });
-    Ok(Found { explanations: found, unseen })
+    Ok(Found { explanations: found, unseen, lacks_kinds, unexamined, silences: silences(&all) })
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.

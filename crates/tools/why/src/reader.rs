@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use api_client::Api;
 use api_client::api::Object;
 use api_client::path::escape;
+use api_client::{Api, selector};
 use api_machinery::clock::Clock;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Pod;
@@ -248,7 +248,16 @@ pub async fn discover_namespaced(client: &Client) -> Result<Vec<ResourcePath>, E
 
 /// Lists objects. On failure, returns none and records the error in `unseen`.
 async fn list<K: Object>(api: Api<K>, what: impl Into<Text>, unseen: &mut Vec<Unseen>) -> Vec<K> {
-    match api.list(&ListParams::default()).await {
+    list_selected(api, &ListParams::default(), what.into(), unseen).await
+}
+
+async fn list_selected<K: Object>(
+    api: Api<K>,
+    selection: &ListParams,
+    what: Text,
+    unseen: &mut Vec<Unseen>,
+) -> Vec<K> {
+    match api.list(selection).await {
         Ok(list) => {
             // The console hands over only a part of a long list.
             if let Some(omitted @ 1..) = list.metadata.remaining_item_count {
@@ -306,6 +315,23 @@ pub async fn read_snapshot(
     }
     read_scheduling_inputs(client, namespace, &mut snapshot).await;
     snapshot
+}
+
+/// What explains the objects that have no namespace.
+pub async fn read_cluster_scoped(client: &Client, evidence: Arc<Evidence>) -> ClusterSnapshot {
+    let mut unseen = Vec::new();
+    let about_them = selector::list_params(&selector::equal("involvedObject.namespace", ""));
+    ClusterSnapshot {
+        events: list_selected(Api::all(client.clone()), &about_them, "events".into(), &mut unseen)
+            .await
+            .into(),
+        classes: into_arcs(list(Api::all(client.clone()), "storageclasses", &mut unseen).await),
+        nodes: into_arcs(list(Api::all(client.clone()), "nodes", &mut unseen).await),
+        unseen,
+        evidence,
+        now: Clock::system().now(),
+        ..ClusterSnapshot::default()
+    }
 }
 
 /// Objects of all namespaces or, failing that, of one.

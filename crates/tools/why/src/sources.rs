@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::advice::{Name, advice};
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
 use crate::evidence::Request;
 use crate::explanation::{Cause, Reference};
 use crate::similar;
@@ -232,7 +233,8 @@ pub fn unresolved(snapshot: &ClusterSnapshot, namespace: &str, source: &Source<'
     }
 
     let cause = Cause::new(text!("{} has no key {}", source.label(), source.key))
-        .listing(text!("its keys are: {}", similar::list(&keys)));
+        .listing(text!("its keys are: {}", similar::list(&keys)))
+        .blame(ObjectName::new(source.kind.name, namespace, source.name));
     Some(match similar::closest(source.key, &keys) {
         Some(similar) => {
             cause.fix(advice!("Refer to the key {}, or add the missing one.", Name::new(similar)))
@@ -253,6 +255,7 @@ pub fn missing(snapshot: &ClusterSnapshot, namespace: &str, kind: Kind, name: &s
     }
 
     let cause = Cause::new(text!("{} {} does not exist", kind.name, name));
+    let cause = cause.blame(ObjectName::new(kind.name, namespace, name));
     let cause =
         cause.of_kind(if kind == SECRET { CauseKind::MissingSecret } else { CauseKind::MissingObject });
     if kind == SECRET

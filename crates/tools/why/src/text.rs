@@ -168,6 +168,13 @@ impl Text {
         self.parts.iter().map(|(origin, part)| (*origin, neutralize(part))).collect()
     }
 
+    /// Replaces each part, which keeps its origin.
+    pub(crate) fn rewrite(&mut self, replacement: &mut dyn FnMut(Origin, &str) -> String) {
+        for (origin, part) in &mut self.parts {
+            *part = replacement(*origin, part);
+        }
+    }
+
     /// As one line of a terminal.
     pub fn line(&self) -> String {
         self.marked().replace('\n', r"\n")

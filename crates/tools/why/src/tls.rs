@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::cause_kind::CauseKind;
 use crate::certificate::{self, Certificate, Notice};
 use crate::conditions::{self, group_of};
+use crate::culprit::ObjectName;
 use crate::evidence::Request;
 use crate::explanation::{Cause, PROBLEM, merge_causes};
 use crate::remedy::{self, Effect, Verb};
@@ -65,7 +66,8 @@ pub fn secret_causes(
         } else {
             "Put a new certificate and its key into that Secret."
         };
-        causes.extend(chain_cause(snapshot, &chain, secret, notice).map(|cause| cause.fix(fix)));
+        let cause = chain_cause(snapshot, &chain, secret, notice);
+        causes.extend(cause.map(|cause| cause.fix(fix).blame(ObjectName::new("Secret", namespace, secret))));
         causes.extend(chain.first().and_then(|leaf| uncovered_host(leaf, secret, hosts)));
     }
 
@@ -113,6 +115,7 @@ fn failed_renewal(snapshot: &ClusterSnapshot, renewer: &Value) -> Option<Cause> 
     }
 
     let cause = Cause::summary(PROBLEM, because).about(text!("Certificate {}", meta::name(renewer)));
+    let cause = cause.blame(ObjectName::new("Certificate", meta::namespace(renewer), meta::name(renewer)));
     let explain = remedy::suggest(Verb::Explain, renewer);
     Some(cause.of_kind(CauseKind::MissedRenewal).fix("For its cause").command(Effect::Inspects, explain))
 }

@@ -14,9 +14,10 @@ use crate::conditions::group_of;
 use crate::edits::last_edit;
 use crate::event_log::subject_uid;
 use crate::explanation::{Cause, quotes};
-use crate::lasting_problems;
+use crate::node_state::DISK_PRESSURE;
 use crate::polarity::{Polarity, polarity};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, event_time};
+use crate::{culprit, lasting_problems};
 
 /// For so long a warning is a problem, and then a note. Recorders repeat one at least every five minutes, and one repetition
 /// may be lost.
@@ -44,6 +45,13 @@ const ADVISORY: &str = "AlreadyMountedVolume BandwidthNotLimited CNIDirectory DN
     UnsupportedMountOption VolumeNotExposed VolumePermissionChangeFailed VolumeSizeNotEnforced";
 /// These tell of something that is over, or whose outcome the status has: a pod that is ready has passed its probes.
 const PAST: &str = "EvictionThresholdMet FailedPreStopHook Rebooted Unhealthy";
+/// A kubelet warns of these as its disk fills, before it evicts pods.
+const DISK_SPACE: &str = "FreeDiskSpaceFailed ImageGCFailed";
+
+const ACME_CONTROLLER: &str = "skiff-acme";
+const ACME_REMEDY: &str = "Check that the host's name leads to this cluster, and that the internet reaches its port 80. If it needs \
+    no certificate, annotate the Ingress with skiff.dev/acme=false. To try again at once: \
+    kubectl delete pod -n kube-system -l app.kubernetes.io/name=traefik";
 
 /// How a warning bears on the present.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -120,7 +128,12 @@ pub fn causes(snapshot: &ClusterSnapshot, object: &Value, stated: &[Cause]) -> V
         }
         reasons.push(reason(event));
 
-        let cause = Cause::new(event_text(event)).of_kind(CauseKind::WarningEvent);
+        let mut cause = Cause::new(event_text(event)).of_kind(CauseKind::WarningEvent);
+        if meta::kind(object) == "Node" {
+            cause = cause.topic(if has_reason(event, DISK_SPACE) { DISK_PRESSURE } else { reason(event) });
+        } else if component(event) == ACME_CONTROLLER {
+            cause = cause.of_kind(CauseKind::MissedRenewal).topic(culprit::CERTIFICATE).fix(ACME_REMEDY);
+        }
         match standing(snapshot, object, event, &events[index + 1..]) {
             _ if quotes(stated, message(event)) => {}
             Standing::Current => causes.push(cause),

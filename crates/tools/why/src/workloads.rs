@@ -10,6 +10,7 @@ use pod_rules::{labels, status};
 use serde_json::{Value, json};
 
 use crate::conditions::condition;
+use crate::culprit::ObjectName;
 use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::remedy::{self, Effect, Verb};
 use crate::snapshot::ClusterSnapshot;
@@ -320,7 +321,8 @@ pub fn pod_problems(snapshot: &ClusterSnapshot, pods: &[Arc<Pod>]) -> Vec<Cause>
         if let Ok(object) = to_json_value(&**pod)
             && let Some(cause) = deletion::pending_cause(snapshot, &object, &Vec::new)
         {
-            causes.push(Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod)));
+            let cause = Cause::summary("is being deleted", cause.because).about(pods::pod_label(pod));
+            causes.push(cause.blame(ObjectName::of(&object)));
         }
     }
 
@@ -338,7 +340,7 @@ pub fn without_pods(snapshot: &ClusterSnapshot, labels: &Value) -> Vec<Cause> {
     let causes = matching.take_while(|_| snapshot.may_examine()).map(|workload| {
         let (state, because) = diagnose(snapshot, workload);
         let label = text!("{} {}", workload.str_field("kind"), workload.str_at("/metadata/name"));
-        Cause::summary(state, because).about(label)
+        Cause::summary(state, because).about(label).blame(ObjectName::of(workload))
     });
     causes.collect()
 }

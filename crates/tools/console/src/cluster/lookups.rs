@@ -2,8 +2,6 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,7 +110,7 @@ impl Lookups {
         let _permit = self.permits.acquire().await;
         let started = Instant::now();
         let (outcome, busy_time) =
-            with_busy_time(timeout(REQUEST_TIMEOUT, containment::run_async(read))).await;
+            why::with_busy_time(timeout(REQUEST_TIMEOUT, containment::run_async(read))).await;
         let result = match outcome {
             Ok(Ok(result)) => result,
             Ok(Err(failure)) => Err(failure.into()),
@@ -145,20 +143,6 @@ impl Lookups {
     pub fn evict_idle(&self) {
         self.slots.lock().retain(|_, slot| slot.last_used.elapsed() < IDLE_TIMEOUT);
     }
-}
-
-/// Also returns for how long `work` ran, without the time that it waited.
-async fn with_busy_time<T>(work: impl Future<Output = T>) -> (T, Duration) {
-    let mut work = pin!(work);
-    let mut busy_time = Duration::ZERO;
-    let output = poll_fn(|context| {
-        let started = Instant::now();
-        let poll = work.as_mut().poll(context);
-        busy_time += started.elapsed();
-        poll
-    })
-    .await;
-    (output, busy_time)
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use pod_rules::{local_path, volumes};
 use super::{command, destination, name, namespace, stranded};
 use crate::backup_state::{Flaw, Restorable, flaws};
 use crate::cause_kind::CauseKind;
+use crate::culprit::ObjectName;
 use crate::explanation::Cause;
 use crate::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, format_seconds};
@@ -77,7 +78,7 @@ fn explain(
                 age(snapshot, *time),
                 Quoted::new(message)
             );
-            Cause::new(what).fix(
+            Cause::new(what).blame(ObjectName::new("Repository", "", "volume-backups")).fix(
                 "Have an administrator check the servers' --volume-backup-repository. It is read again every minute, and until \
                  then it may have other backups than those that are listed.",
             )

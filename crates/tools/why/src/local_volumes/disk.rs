@@ -10,6 +10,7 @@ use small_code::StableSort;
 
 use super::{command, destination, label, name, namespace};
 use crate::advice::{Name, advice};
+use crate::culprit::ObjectName;
 use crate::evidence::Request;
 use crate::explanation::{Cause, object_label};
 use crate::log_lines::mentions;
@@ -106,7 +107,8 @@ pub fn claim_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) ->
     let volume = volumes::volume_name(claim)?;
     for node in snapshot.nodes.iter().filter(|node| node_state::has_disk_pressure(node)) {
         if let Some(culprit) = culprits(snapshot, node, None).iter().find(|one| one.volume_name == volume) {
-            let cause = culprit.cause(snapshot);
+            let cause = culprit.cause(snapshot).blame(ObjectName::node(culprit.node));
+            let cause = cause.topic(node_state::DISK_PRESSURE);
             return Some(Cause { what: text!("it {}, so that node evicts pods", cause.what), ..cause });
         }
     }

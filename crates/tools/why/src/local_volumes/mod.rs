@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use pod_rules::volume_status::{self, Action};
 use pod_rules::volumes;
 
+use crate::culprit;
 use crate::explanation::{Cause, Diagnosis};
 use crate::remedy::Effect;
 use crate::snapshot::ClusterSnapshot;
@@ -33,7 +34,8 @@ pub fn extend_diagnosis(
     causes.extend(disk::claim_cause(snapshot, claim));
     if let Some(status) = volume_status::status(claim) {
         causes.extend(stranded::claim_cause(snapshot, claim));
-        causes.extend(backups::problems(snapshot, claim, &status));
+        let of_backups = backups::problems(snapshot, claim, &status);
+        causes.extend(of_backups.into_iter().map(|cause| cause.topic(culprit::BACKUPS)));
         if let Some(activity) = &status.activity {
             let what = text!("a {} is in progress: {}", activity.action.name(), Quoted::new(&activity.step));
             causes.push(Cause::new(what).note());

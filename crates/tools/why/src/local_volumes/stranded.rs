@@ -8,6 +8,7 @@ use super::backups::{self, Offer};
 use super::{command, destination, label, name, namespace};
 use crate::advice::{Name, advice};
 use crate::cause_kind::CauseKind;
+use crate::culprit::{self, ObjectName};
 use crate::explanation::Cause;
 use crate::node_state;
 use crate::remedy::Effect;
@@ -92,6 +93,8 @@ fn cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim, has_waiting_
         Cause::new(text!("{}; a move or a restore is in progress", what))
     } else if is_lost {
         offer_restore(snapshot, claim, &status, what)
+            .blame(ObjectName::node(&status.node))
+            .topic(culprit::READY)
     } else {
         offer_move(snapshot, claim, &status, what)
     };

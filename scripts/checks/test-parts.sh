@@ -45,6 +45,7 @@ declare -A tests_of_part=(
   # Long sequences of steps, for features that a shorter test also covers.
   [procedures]="
     api::tunnel::certificates_are_renewed
+    network::https::
     node::applications::patroni_
     node::helm_charts::a_bootstrap_chart
     node::tenants::one_team
@@ -54,6 +55,8 @@ declare -A tests_of_part=(
     operations::etcd_versions::an_upgrade_goes_back
     operations::mishaps::stop_ends_every_process
     operations::missing_disks::a_data_directory_is_moved
+    operations::notifications::a_dead_node
+    operations::notifications::three_servers
     operations::renewal::
     operations::servers::three_servers_are_one
     operations::snapshots::a_snapshot_moves_through_s3

@@ -8,12 +8,12 @@ pub(super) const IMAGES: &[Image] = &[
     Image {
         reference: "skiff.local/traefik:3.7",
         archive: "traefik.tar",
-        packages: &["libc6"],
+        packages: &["libc6", "busybox-static"],
         copies: &[("out/traefik/bin/traefik", "traefik")],
         files: &[("etc/passwd", PASSWD), ("etc/group", GROUP)],
         directories: &["tmp"],
-        links: &[],
-        config: || json!({"Entrypoint": ["/traefik"], "User": "65534"}),
+        links: &[("bin/sh", "busybox"), ("bin/cat", "busybox")],
+        config: || json!({"Entrypoint": ["/traefik"], "Env": ["PATH=/bin"], "User": "65534"}),
     },
     Image {
         reference: "skiff.local/helm:test",

@@ -30,6 +30,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("traces", &["api-machinery", "grpc"]),
     ("pki", &["api-machinery"]),
     ("streaming", &["api-machinery"]),
+    ("pod-streams", &["streaming"]),
     ("flow-control", &["api-machinery"]),
     ("http-client", &["api-machinery", "streaming"]),
     ("auth", &["api-machinery", "cel", "http-client"]),
@@ -63,7 +64,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("scheduler", &["api-machinery", "cel", "api-client", "pod-rules"]),
     ("hollow-node", &["api-machinery", "api-client", "pod-rules"]),
     ("why", &["api-machinery", "api-client", "network-policy", "pod-rules", "scheduler"]),
-    ("console", &["api-machinery", "api-client", "host", "pod-rules", "streaming", "what-if", "why"]),
+    ("notify", &["api-machinery", "api-client", "host", "http-client", "store", "why"]),
+    ("console", &["api-machinery", "api-client", "host", "pod-rules", "pod-streams", "what-if", "why"]),
     (
         "what-if",
         &[
@@ -143,7 +145,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kube-proxy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("pod-network", &["api-client", "host"]),
     ("network-policy", &["api-machinery", "api-client", "host", "pod-rules"]),
-    ("addons", &["api-machinery", "api-client", "host", "pod-rules"]),
+    ("addons", &["api-machinery", "api-client", "host", "pod-rules", "pod-streams"]),
     ("dns", &["api-machinery", "api-client", "host", "pod-rules", "supervisor"]),
     (
         "simulation",

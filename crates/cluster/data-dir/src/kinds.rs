@@ -160,7 +160,7 @@ pub const KINDS: &[Kind] = {
         server(
             Rebuilt,
             File,
-            "server/cred/*.kubeconfig server/datastore server/last-start server/known-mounts/* server/start-reserve \
+            "server/cred/*.kubeconfig server/datastore server/last-start server/notifications.json server/known-mounts/* server/start-reserve \
              server/db/LOCK server/db/RESERVE server/db/*.tmp server/history/*.log server/programs/etcd server/programs/etcd.* server/programs/lock server/etcd/etcd.* \
              server/etcd/stdin server/etcd/start-reserve server/etcd/run/* agent/kubelet.kubeconfig agent/kube-proxy.kubeconfig agent/client-ca.crt \
              agent/serving-kubelet.crt agent/serving-kubelet.key agent/agent.lock agent/agent.log agent/agent.log.1",

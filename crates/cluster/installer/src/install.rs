@@ -43,6 +43,7 @@ pub struct InstallFlags {
 
 /// Writes the files, and on a running machine starts the service and waits for its self-test. `program` defines the flags.
 pub async fn run(flags: InstallFlags, program: clap::Command, parse: ParseService) -> Result<()> {
+    secrets::refuse_secret_urls(&flags.command)?;
     refuse_url_credentials(&flags.command)?;
     let mut origin = Origin { root: flags.root.clone(), ..Origin::of_this_process() };
     let (service, mut environment) = parse_with_earlier_flags(&flags, &program, &origin, parse)?;

@@ -42,6 +42,20 @@ pub fn refuse_s3_secrets(line: &CommandLine, uses_s3: bool) -> Result<()> {
     Ok(())
 }
 
+/// Refuses the URLs of notifications, with which anybody could send messages in the cluster's name.
+pub fn refuse_secret_urls(command: &[String]) -> Result<()> {
+    for flag in ["notify-url", "heartbeat-url"] {
+        let is_flag = |word: &String| {
+            word.starts_with('-') && word.trim_start_matches('-').split('=').next() == Some(flag)
+        };
+        ensure!(
+            !command.iter().any(is_flag),
+            "--{flag} cannot be installed, since every user can read a unit; set {flag} in config.yaml (mode 0600)"
+        );
+    }
+    Ok(())
+}
+
 fn is_credentials_file(word: &std::ffi::OsString) -> bool {
     word.to_string_lossy().starts_with("--etcd-s3-credentials-file")
 }

@@ -15,12 +15,12 @@ use transport::retry::Backoff;
 use crate::addon::{Addon, Problem, delete_objects};
 use crate::api::{Location, ObjectClient};
 use crate::directory::{Listing, selects};
-use crate::helm;
 use crate::manifest::Document;
 use crate::object::ObjectRef;
 use crate::record::{self, REPORT_INTERVAL, Record};
 use crate::traefik::image::TraefikImage;
 use crate::traefik::{self, TRAEFIK, Traefik};
+use crate::{acme, helm};
 
 /// The delay between passes while a file is not applied.
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
@@ -41,6 +41,8 @@ pub struct Config {
     pub disabled: Vec<String>,
     /// The image of the packaged Traefik, if it is enabled.
     pub traefik_image: Option<TraefikImage>,
+    /// Its ACME settings, if it gets certificates.
+    pub acme: Option<acme::Config>,
     /// The settings of the Helm controller, unless it is disabled.
     pub helm: Option<helm::Config>,
     /// How often objects and subdirectories are checked for changes.
@@ -70,7 +72,10 @@ pub async fn run(context: Context, mut config: Config) -> Result<()> {
         client: context.client.clone(),
         events: Recorder::new(&context, "addon-controller", Some(config.server_name.clone())),
         has_disabled_objects: !config.disabled.is_empty(),
-        traefik: config.traefik_image.clone().map(|image| Traefik::new(client, &directory, image)),
+        traefik: config
+            .traefik_image
+            .clone()
+            .map(|image| Traefik::new(client, &directory, image, config.acme.clone())),
         config,
         addons: BTreeMap::new(),
         reported: BTreeMap::new(),

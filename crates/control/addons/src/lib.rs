@@ -5,8 +5,9 @@
 //!
 //! Layers, from the bottom: `object`, `manifest`, `directory` and `crds` read files and tables; `api` and `record` talk to
 //! the API server; `handover`, `ownership` and `strategy` adapt an apply to the live object; `addon` syncs one file; `helm` is the controller of
-//! HelmCharts; `traefik` writes the packaged manifest; `controller` loops over all files; `options` has the flags.
+//! HelmCharts; `acme` keeps certificates; `traefik` writes the packaged manifest; `controller` loops over all files; `options` has the flags.
 
+pub mod acme;
 mod addon;
 mod api;
 mod controller;

@@ -9,9 +9,9 @@ use offload::PathExt;
 
 use crate::Config;
 use crate::directory::{Listing, selects};
-use crate::helm;
 use crate::traefik::TRAEFIK;
 use crate::traefik::image::TraefikImage;
+use crate::{acme, helm};
 
 /// The manifests directory, below the data directory.
 const MANIFESTS: &str = "server/manifests";
@@ -19,6 +19,7 @@ const MANIFESTS: &str = "server/manifests";
 const STATIC_FILES: &str = "server/static";
 /// The image that k3s uses, which its users' mirrors already have.
 const DEFAULT_HELM_IMAGE: &str = "rancher/klipper-helm:v0.13.3-build20260727";
+const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A packaged add-on that is off by default.
@@ -37,6 +38,12 @@ pub struct AddonFlags {
     /// Image for --enable traefik; defaults to traefik:v3.7.20, or a newer one that runs already
     #[arg(long, value_name = "IMAGE", value_parser = parse_image)]
     pub traefik_image: Option<String>,
+    /// Get certificates for the Ingresses of --enable traefik, with this address for the account; accepts the CA's terms
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_email)]
+    pub acme_email: Option<String>,
+    /// Directory of the CA for --acme-email; defaults to that of Let's Encrypt
+    #[arg(long, value_name = "URL", value_parser = parse_directory)]
+    pub acme_server: Option<http::Uri>,
     /// Do not install HelmCharts or their CRDs
     #[arg(long)]
     pub disable_helm_controller: bool,
@@ -64,6 +71,31 @@ fn parse_image(text: &str) -> Result<String> {
     bail!("must be an image reference, such as registry.example/name:v3")
 }
 
+fn parse_email(text: &str) -> Result<String> {
+    let is_plain = text.len() <= 254
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"@.+-_'".contains(&byte));
+    match text.split_once('@') {
+        Some((user, domain))
+            if is_plain && !user.is_empty() && domain.contains('.') && !domain.contains('@') =>
+        {
+            Ok(text.to_owned())
+        }
+        _ => bail!("must be one e-mail address, such as admin@example.com"),
+    }
+}
+
+fn parse_directory(text: &str) -> Result<http::Uri> {
+    match text.parse::<http::Uri>() {
+        Ok(url)
+            if url.scheme_str() == Some("https")
+                && url.authority().is_some_and(|host| !host.as_str().contains('@')) =>
+        {
+            Ok(url)
+        }
+        _ => bail!("must be a URL such as {LETS_ENCRYPT}"),
+    }
+}
+
 impl AddonFlags {
     /// Validates the flags. `disabled` is `--disable`, which may also name the built-in `components`. Writes nothing.
     pub fn config(
@@ -84,6 +116,12 @@ impl AddonFlags {
         }
         if !has_traefik && self.traefik_image.is_some() {
             tracing::warn!("--traefik-image has no effect without --enable traefik");
+        }
+        if !has_traefik && self.acme_email.is_some() {
+            bail!("--acme-email needs --enable traefik");
+        }
+        if self.acme_email.is_none() && self.acme_server.is_some() {
+            tracing::warn!("--acme-server has no effect without --acme-email");
         }
         if self.disable_helm_controller && self.helm_job_image.is_some() {
             tracing::warn!("--helm-job-image has no effect with --disable-helm-controller");
@@ -107,6 +145,10 @@ impl AddonFlags {
             server_name: server_name.to_owned(),
             disabled: disabled.to_vec(),
             traefik_image: has_traefik.then_some(traefik_image),
+            acme: self.acme_email.clone().map(|email| acme::Config {
+                email,
+                server: self.acme_server.clone().unwrap_or_else(|| http::Uri::from_static(LETS_ENCRYPT)),
+            }),
             resync_interval: RESYNC_INTERVAL,
         })
     }

@@ -177,6 +177,8 @@ pub enum Command {
     History(why::history::command::HistoryCommand),
     /// Show the cluster, its problems and its changes in a web browser
     Console(console::command::ConsoleFlags),
+    /// Test the notifications of the servers
+    Notify(Box<crate::notifications::NotifyCommandFlags>),
     /// Check that this machine can run a server or an agent with the given flags, and show how to fix it
     CheckConfig(preflight::CheckConfigFlags),
     /// Check that a panic stays contained in this binary

@@ -67,6 +67,8 @@ pub struct ServerFlags {
     pub datastore: DatastoreFlags,
     #[command(flatten)]
     pub history: history::options::HistoryFlags,
+    #[command(flatten)]
+    pub notify: notify::options::NotifyFlags,
     /// Size of all objects at which new data is refused, such as 2Gi; defaults to a quarter of the memory limit
     #[arg(long, env = backup::quota::VARIABLE, value_parser = backup::quota::parse, value_name = "SIZE")]
     pub store_quota: Option<u64>,

@@ -32,6 +32,7 @@ mod node_name;
 mod node_process;
 mod node_releases;
 mod node_token;
+mod notifications;
 mod panic_check;
 mod pod_encryption;
 mod policy_enforcement;
@@ -122,6 +123,7 @@ pub fn main() -> ExitCode {
             | Command::History(_)
             | Command::Import(_)
             | Command::Kubeconfig(_)
+            | Command::Notify(_)
             | Command::Service(_)
             | Command::Tool(_)
             | Command::Upgrade(_)
@@ -129,11 +131,16 @@ pub fn main() -> ExitCode {
             | Command::Volume(_)
             | Command::Why(_)
     );
+    // There, 1 means that the cluster has a problem.
+    let has_verdict = matches!(&flags.command, Command::Why(flags) if flags.exit_code);
     match run(flags.command).and_then(|()| check_output()) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if let Some(&verdict) = error.downcast_ref::<::why::command::Verdict>() => {
+            ExitCode::from(verdict as u8)
+        }
         Err(error) if is_interactive => {
             crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
-            ExitCode::FAILURE
+            ExitCode::from(if has_verdict { 2 } else { 1 })
         }
         Err(error) => {
             crate::logging::fatal(&sources.locate(error));
@@ -263,6 +270,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
             .context("interrupted; nothing was written")?,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
         Command::User(flags) => users::run(*flags).await,
+        Command::Notify(flags) => notifications::run(*flags).await,
         Command::Kubeconfig(flags) => join::kubeconfig_command::run(flags).await,
         Command::Token(flags) => join::token_command::run(flags).await,
         Command::Envtest(flags) => envtest::command::run(flags, shutdown).await,

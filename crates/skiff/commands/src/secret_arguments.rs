@@ -7,7 +7,8 @@ use anyhow::{Context as _, Result};
 use host::hidden_arguments::{self, Secret};
 
 /// The flags whose values are secrets, with those of k3s that are accepted and ignored.
-const SECRET_FLAGS: [&str; 4] = ["cluster-secret", "etcd-s3-secret-key", "etcd-s3-session-token", "token"];
+const SECRET_FLAGS: [&str; 6] =
+    ["cluster-secret", "etcd-s3-secret-key", "etcd-s3-session-token", "heartbeat-url", "notify-url", "token"];
 /// The commands in which `-t` is `--token`.
 const NODE_COMMANDS: [&str; 2] = ["agent", "server"];
 

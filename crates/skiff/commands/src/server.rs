@@ -37,6 +37,7 @@ use tokio_util::task::TaskTracker;
 use crate::flags::ServerFlags;
 use crate::kubelet_access::KubeletAccess;
 use crate::node_process::AgentProcess;
+use crate::notifications::Notifications;
 use crate::pod_encryption::{self, Choice};
 use crate::server_condition::ServerCondition;
 use crate::tasks::{election_identity, run_in_server, supervise};
@@ -64,6 +65,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
         .await
         .with_context(|| format!("cannot listen on {}", plan.listen))?;
     let mut lock = RoleLock::acquire(&plan.data_dir, "server")?;
+    let notifications = Notifications::watch_store(plan.notify.clone(), &plan.data_dir);
     let reports = ha.process_reports().clone();
     if !start_etcd(&mut ha, &mut lock, &flags, &shutdown).await? {
         return Ok(());
@@ -104,10 +106,17 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(renewal);
 
     components.spawn_boxed(migrations::run(context.clone(), volumes.is_some(), flags.node.clone()));
+    if let Some(config) = addons.acme.clone() {
+        let kubeconfig = plan.data_dir.join(ADMIN_KUBECONFIG);
+        let run = move |context| addons::acme::run(context, config.clone(), kubeconfig.clone());
+        let context = context_of(&server, &context, "system:skiff:acme");
+        components.spawn_boxed(run_in_server(context, addons::acme::NAME, datastore.is_shared(), run));
+    }
     start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
     if !flags.packaged.is_disabled(runtime_classes::NAME) {
         components.spawn_boxed(runtime_classes::run(context.clone()));
     }
+    notifications.start(context_of(&server, &context, "system:skiff:notifier"), &datastore, &mut components);
     components.spawn_boxed(snapshots.run(&datastore, context.clone()));
     if let Some(mut config) = volumes {
         config.writer = Some(backup::RepositoryWriter::new(datastore.store(), config.server.clone()));
@@ -376,6 +385,7 @@ struct ServerConfig {
     /// Assigns the addresses of LoadBalancer Services.
     address_pool: Option<Arc<BareMetal>>,
     service_lb: service_lb::Settings,
+    notify: notify::Config,
     /// Whether the local-path provisioner is enabled.
     local_storage: bool,
     /// The lifetime of certificates issued for CSRs.
@@ -414,9 +424,10 @@ impl ServerConfig {
         ));
         let vip = problems.check(control_plane_vip::config(flags).context("--control-plane-vip"));
         let address_pool = problems.check(load_balancers::provider(flags, address));
+        let notify = problems.check(flags.notify.config(&flags.node.name()?));
 
-        let (Some(shared), Some(components), Some(vip), Some(address_pool)) =
-            (shared, components, vip, address_pool)
+        let (Some(shared), Some(components), Some(vip), Some(address_pool), Some(notify)) =
+            (shared, components, vip, address_pool, notify)
         else {
             return Err(problems.into_error());
         };
@@ -436,6 +447,7 @@ impl ServerConfig {
             config,
             address_pool,
             service_lb: load_balancers::service_lb(flags),
+            notify,
             local_storage: !flags.packaged.is_disabled("local-storage"),
             signing_duration: flags
                 .cluster_signing_duration

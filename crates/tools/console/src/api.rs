@@ -92,7 +92,7 @@ async fn send(client: &Client, request: http::Result<Request<Body>>) -> Result<B
     if response.status().is_success() { Ok(response.into_body()) } else { Err(read_refusal(response).await) }
 }
 
-pub async fn read_refusal(response: http::Response<Body>) -> Unavailable {
+async fn read_refusal(response: http::Response<Body>) -> Unavailable {
     let status = response.status();
     let details = match collect(response.into_body()).await {
         Ok(body) => parse(&body).unwrap_or_default(),

@@ -10,7 +10,7 @@
 //! - `pages` and `fields`; below them `actions`, the only code that changes the cluster.
 //! - `widgets` and `view`: shared markup, and what one rendering reads.
 //! - `cluster`: the caches, shells and port forwards of one context.
-//! - `api`, `tunnel`, `logs`, `terminal`, `helm`, `difference`, `location`, `yaml`: requests and formats.
+//! - `api`, `logs`, `terminal`, `helm`, `difference`, `location`, `yaml`: requests and formats.
 //! - `containment`: keeps one object's panic or cost from reaching the others.
 
 #[macro_use]
@@ -33,7 +33,6 @@ mod logs;
 mod pages;
 mod server;
 mod terminal;
-mod tunnel;
 mod view;
 mod widgets;
 mod yaml;

@@ -12,10 +12,21 @@ const API_SERVER: &str = "kube-apiserver-arg";
 const CLOUD: &str = "cloud-provider";
 const ENDPOINT: &str = "control-plane-endpoint";
 const EXTERNAL_IP: &str = "node-external-ip";
+const HEARTBEAT: &str = "heartbeat-url";
+const NOTIFY: &str = "notify-url";
 
 /// With these, a rehearsal would take the original's addresses, join it, or write to what it has.
-const ORIGINAL_ONLY: [&str; 7] =
-    [CLOUD, ENDPOINT, VIP, "etcd-snapshot-dir", "kube-cloud-controller-manager-arg", POOL, EXTERNAL_IP];
+const ORIGINAL_ONLY: [&str; 9] = [
+    CLOUD,
+    ENDPOINT,
+    VIP,
+    "etcd-snapshot-dir",
+    HEARTBEAT,
+    "kube-cloud-controller-manager-arg",
+    NOTIFY,
+    POOL,
+    EXTERNAL_IP,
+];
 /// A machine that has one flag of a group has decided about all of them.
 const GROUPS: [&[&str]; 6] = [
     &CREDENTIALS,
@@ -88,7 +99,9 @@ fn switch(is_on: bool) -> Vec<String> {
 impl Adapted {
     fn leave_out(&mut self, name: &str, reason: &str) {
         if let Some(values) = self.flags.remove(name) {
-            self.notes.push(format!("left out {name} {}: {reason}", values.join(",")));
+            let shown =
+                if [HEARTBEAT, NOTIFY].contains(&name) { "(hidden)".to_owned() } else { values.join(",") };
+            self.notes.push(format!("left out {name} {shown}: {reason}"));
             self.left_out.insert(name.to_owned(), values);
         }
     }

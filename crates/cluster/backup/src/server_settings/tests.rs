@@ -53,11 +53,13 @@ fn what_belongs_to_the_old_machine_is_adapted_or_named() {
 #[test]
 fn a_rehearsal_gets_nothing_that_reaches_the_original() {
     let harmful = "control-plane-vip=192.0.2.9 control-plane-endpoint=https://lb load-balancer-pool=192.0.2.8 cloud-provider=external \
-        kube-cloud-controller-manager-arg=v=1 etcd-snapshot-dir=/share node-external-ip=203.0.113.1 etcd-s3=true";
+        kube-cloud-controller-manager-arg=v=1 etcd-snapshot-dir=/share node-external-ip=203.0.113.1 etcd-s3=true \
+        notify-url=https://n/s3cret heartbeat-url=https://h/s3cret";
     let carried = format!("{harmful} etcd-s3-bucket=b datastore-endpoint=https://etcd datastore-keyfile=/k");
 
     let rehearsal = adapted(&carried, "", "", true);
     assert_eq!(rehearsal.flags, flags("disable-announcer=true etcd-s3=false etcd-s3-bucket=b"));
+    assert!(!rehearsal.notes.concat().contains("s3cret"));
     assert_eq!(adapted(&carried, "", "", false).flags, flags(&format!("{harmful} etcd-s3-bucket=b")));
 
     assert_eq!(adapted("", "", "", true).flags, flags("disable-announcer=true"), "a snapshot from 0.5");

@@ -28,8 +28,8 @@ use crate::api::{ADDON_KEY, FIELD_MANAGER, Metadata, ObjectClient};
 use crate::crds::{self, CRDS};
 use crate::helm::chart::{self, CHARTS, CONFIGS, InvalidChart};
 use crate::helm::{kinds, values};
-use crate::manifest;
 use crate::record::REPORT_INTERVAL;
+use crate::{acme, manifest};
 
 pub(crate) const TRAEFIK: &str = "traefik";
 const TEMPLATE: &str = include_str!("manifest.yaml");
@@ -108,6 +108,7 @@ pub(crate) struct Traefik {
     client: ObjectClient,
     directory: PathBuf,
     image: TraefikImage,
+    acme: Option<acme::Config>,
     has_crds: bool,
     /// The Deployment or DaemonSet at the last refresh.
     workload: Option<Value>,
@@ -121,11 +122,17 @@ pub(crate) struct Traefik {
 }
 
 impl Traefik {
-    pub fn new(client: ObjectClient, directory: &Path, image: TraefikImage) -> Self {
+    pub fn new(
+        client: ObjectClient,
+        directory: &Path,
+        image: TraefikImage,
+        acme: Option<acme::Config>,
+    ) -> Self {
         let traefik = Self {
             client,
             directory: directory.to_owned(),
             image,
+            acme,
             has_crds: false,
             workload: None,
             image_notice: None,
@@ -175,7 +182,11 @@ impl Traefik {
 
         let plain = plain_manifest(&self.choose_image(&ImageValues::take(&mut values.clone())).await?);
         if self.config.is_none() {
-            return self.write_manifest(&plain);
+            return if self.acme.is_some() {
+                self.configure(&plain, &values).await
+            } else {
+                self.write_manifest(&plain)
+            };
         }
         self.config_problem = self.configure(&plain, &values).await.err().map(|error| format!("{error:#}"));
         Ok(())
@@ -329,7 +340,12 @@ impl Traefik {
     async fn configure(&self, plain: &str, merged: &Value) -> Result<()> {
         let served =
             if gateway::is_enabled(merged) { self.served_gateway_resources().await? } else { Vec::new() };
-        let configured = render(plain, merged, &served)?;
+        let mut configured = render(plain, merged, &served)?;
+        if let Some(config) = &self.acme
+            && let Err(error) = acme::workload::apply(config, &mut configured.objects)
+        {
+            configured.problems.push(error.to_string());
+        }
 
         // The PVC holds certificates. Outside the manifest, it is never deleted.
         if let Some(claim) = &configured.claim

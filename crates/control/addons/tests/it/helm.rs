@@ -37,6 +37,7 @@ impl Cluster {
             disabled: Vec::new(),
             traefik_image: has_traefik.then(|| addons::TraefikImage::Pinned("traefik:1".to_owned())),
             helm: Some(helm.clone()),
+            acme: None,
             resync_interval: Duration::from_millis(200),
         };
         let shutdown = CancellationToken::new();

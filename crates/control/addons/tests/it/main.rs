@@ -99,6 +99,7 @@ impl Cluster {
             disabled: disabled.iter().map(|name| (*name).to_owned()).collect(),
             traefik_image,
             helm: None,
+            acme: None,
             resync_interval: Duration::from_millis(200),
         };
         let shutdown = CancellationToken::new();

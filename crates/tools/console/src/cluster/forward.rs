@@ -22,7 +22,7 @@ use why::Quoted;
 
 use super::discovery::ObjectRef;
 use super::entry::{pod_selector, pod_state};
-use crate::{api, tunnel};
+use crate::api;
 
 const DATA: u32 = 3;
 const MAX_CONNECTIONS: usize = 32;
@@ -96,9 +96,9 @@ impl Forward {
         );
         let port = port.to_string();
         let headers = |kind| ["streamtype", kind, "port", port.as_str(), "requestid", "0"];
-        let streams = [(tunnel::ERROR_STREAM, headers("error")), (DATA, headers("data"))];
+        let streams = [(pod_streams::ERROR_STREAM, headers("error")), (DATA, headers("data"))];
         let (receiver, sender) =
-            tunnel::open(&self.upgrade_client, &path, "portforward.k8s.io", &streams).await?;
+            pod_streams::open(&self.upgrade_client, &path, "portforward.k8s.io", &streams).await?;
 
         let (reader, writer) = stream.into_split();
         tokio::select! {
@@ -108,7 +108,7 @@ impl Forward {
     }
 }
 
-async fn download(mut receiver: tunnel::Receiver, mut writer: OwnedWriteHalf) -> Result<()> {
+async fn download(mut receiver: pod_streams::Receiver, mut writer: OwnedWriteHalf) -> Result<()> {
     while let Some(bytes) = receiver.read(DATA).await? {
         writer.write_all(&bytes).await?;
     }
@@ -121,10 +121,10 @@ async fn download(mut receiver: tunnel::Receiver, mut writer: OwnedWriteHalf) ->
 }
 
 /// Returns only on failure: a client that has sent everything may still wait for its response.
-async fn upload(mut reader: OwnedReadHalf, mut sender: tunnel::Sender) -> Result<()> {
+async fn upload(mut reader: OwnedReadHalf, mut sender: pod_streams::Sender) -> Result<()> {
     let mut buffer = vec![0; 32 << 10];
     loop {
-        let Ok(read) = timeout(tunnel::PING_INTERVAL, reader.read(&mut buffer)).await else {
+        let Ok(read) = timeout(pod_streams::PING_INTERVAL, reader.read(&mut buffer)).await else {
             sender.ping().await?;
             continue;
         };
@@ -136,7 +136,7 @@ async fn upload(mut reader: OwnedReadHalf, mut sender: tunnel::Sender) -> Result
     }
 
     loop {
-        sleep(tunnel::PING_INTERVAL).await;
+        sleep(pod_streams::PING_INTERVAL).await;
         sender.ping().await?;
     }
 }

@@ -22,7 +22,7 @@ use why::{Quoted, Text, text};
 use super::debug_container;
 use super::discovery::ObjectRef;
 use crate::terminal::{self, Emulator};
-use crate::{api, containment, tunnel};
+use crate::{api, containment};
 
 const COMMAND: [&str; 3] =
     ["sh", "-c", "export TERM=xterm-256color; command -v bash >/dev/null && exec bash; exec sh"];
@@ -155,9 +155,9 @@ fn reports_missing_program(message: &str) -> bool {
 impl Shell {
     async fn run(&self, client: &Client, path: &str, queued: mpsc::Receiver<Message>) -> Result<Outcome> {
         let streams =
-            [(tunnel::ERROR_STREAM, "error"), (STDIN, "stdin"), (STDOUT, "stdout"), (RESIZE, "resize")];
+            [(pod_streams::ERROR_STREAM, "error"), (STDIN, "stdin"), (STDOUT, "stdout"), (RESIZE, "resize")];
         let streams = streams.map(|(id, name)| (id, ["streamtype", name]));
-        let (receiver, sender) = tunnel::open(client, path, "v4.channel.k8s.io", &streams).await?;
+        let (receiver, sender) = pod_streams::open(client, path, "v4.channel.k8s.io", &streams).await?;
 
         tokio::select! {
             // The exit status says more than a write that failed because of the exit.
@@ -167,7 +167,7 @@ impl Shell {
         }
     }
 
-    async fn relay_output(&self, mut receiver: tunnel::Receiver) -> Result<Outcome> {
+    async fn relay_output(&self, mut receiver: pod_streams::Receiver) -> Result<Outcome> {
         let mut drawing_time = Duration::ZERO;
         while let Some(bytes) = receiver.read(STDOUT).await? {
             for part in bytes.chunks(OUTPUT_PART_BYTES) {
@@ -200,11 +200,11 @@ impl Shell {
     async fn relay_input(
         &self,
         mut queued: mpsc::Receiver<Message>,
-        mut sender: tunnel::Sender,
+        mut sender: pod_streams::Sender,
     ) -> Result<()> {
         let mut last_watched = Instant::now();
         while last_watched.elapsed() < UNWATCHED_TIMEOUT {
-            match timeout(tunnel::PING_INTERVAL, queued.recv()).await {
+            match timeout(pod_streams::PING_INTERVAL, queued.recv()).await {
                 Ok(Some(Message { stream, text })) => sender.send(stream, text.as_bytes()).await?,
                 Ok(None) => return Ok(()),
                 Err(_elapsed) => sender.ping().await?,

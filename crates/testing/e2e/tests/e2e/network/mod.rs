@@ -5,6 +5,7 @@ mod control_plane_vip;
 mod dns_daemon;
 pub mod gateway_api;
 mod host_programs;
+mod https;
 pub mod internet;
 pub mod load_balancers;
 pub mod network_policy;

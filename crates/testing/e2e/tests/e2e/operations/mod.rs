@@ -16,6 +16,7 @@ pub mod managed_etcd;
 pub mod mishaps;
 mod missing_disks;
 pub mod monitoring;
+mod notifications;
 pub mod outages;
 pub mod renewal;
 mod retold_changes;

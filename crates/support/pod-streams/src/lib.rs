@@ -8,21 +8,22 @@ use bytes::BytesMut;
 use futures::StreamExt;
 use http::header::{CONNECTION, UPGRADE};
 use http::{Request, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use kube::Client;
 use kube::client::Body;
+use serde_json::Value;
 use streaming::spdy::{self, Frame, Frames};
 use tokio::io::{AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::timeout;
 use tokio_util::codec::FramedRead;
 
-use crate::api;
-
 /// The stream on which the runtime reports a failure or an exit status. It must be among those that are opened.
 pub const ERROR_STREAM: u32 = 1;
 /// Load balancers close a connection that is silent for about a minute.
 pub const PING_INTERVAL: Duration = Duration::from_secs(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_EARLY_FRAMES: usize = 256;
 
@@ -47,7 +48,30 @@ pub async fn open<const WORDS: usize>(
         receiver.wait_for_replies(streams.len()).await?;
         Ok((receiver, Sender(writer)))
     };
-    timeout(api::REQUEST_TIMEOUT, opening).await.context("the node did not respond")?
+    timeout(OPEN_TIMEOUT, opening).await.context("the node did not respond")?
+}
+
+/// What a command prints, if it succeeds. `path` is that of a pod's `exec`, with the container and the command.
+pub async fn output(client: &Client, path: &str, max_bytes: usize) -> Result<Vec<u8>> {
+    const STDOUT: u32 = 3;
+    let streams = [(ERROR_STREAM, ["streamtype", "error"]), (STDOUT, ["streamtype", "stdout"])];
+    let (mut receiver, _sender) =
+        open(client, &format!("{path}&stdout=true"), "v4.channel.k8s.io", &streams).await?;
+
+    let mut output = Vec::new();
+    while let Some(bytes) = receiver.read(STDOUT).await? {
+        output.extend_from_slice(&bytes);
+        ensure!(output.len() <= max_bytes, "it has more than {max_bytes} bytes");
+    }
+
+    let status: Value =
+        serde_json::from_str(&receiver.read_report().await?).context("the connection was closed")?;
+    ensure!(
+        status["status"] == "Success",
+        "{}",
+        status["message"].as_str().unwrap_or("the command has failed")
+    );
+    Ok(output)
 }
 
 async fn upgrade(client: &Client, path: &str, protocol: &str) -> Result<Upgraded> {
@@ -56,13 +80,17 @@ async fn upgrade(client: &Client, path: &str, protocol: &str) -> Result<Upgraded
         .header(UPGRADE, streaming::SPDY)
         .header(streaming::SPDY_PROTOCOL, protocol)
         .body(Body::empty())?;
-    let response = Box::pin(client.send(request)).await.map_err(api::Unavailable::from)?;
+    let response = Box::pin(client.send(request)).await.context("cannot reach the API server")?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Err(api::read_refusal(response).await.into());
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_REPORT_BYTES).collect().await;
+        let details: Option<Value> = body.ok().and_then(|body| serde_json::from_slice(&body.to_bytes()).ok());
+        bail!("{}", details.unwrap_or_default()["message"].as_str().unwrap_or(&status.to_string()));
     }
     Ok(hyper::upgrade::on(response).await?)
 }
 
+/// The incoming half of a connection.
 pub struct Receiver {
     frames: FramedRead<ReadHalf<TokioIo<Upgraded>>, Frames>,
     /// Frames that have been read, but not handled.
@@ -134,6 +162,7 @@ impl Receiver {
     }
 }
 
+/// The outgoing half.
 pub struct Sender(WriteHalf<TokioIo<Upgraded>>);
 
 impl Sender {
@@ -144,6 +173,7 @@ impl Sender {
         self.write(&frame).await
     }
 
+    /// Keeps the connection from looking idle.
     pub async fn ping(&mut self) -> Result<()> {
         let mut frame = BytesMut::new();
         spdy::put_ping(1, &mut frame);

@@ -1,0 +1,90 @@
+//! What ACME changes in Traefik's manifest. Pure.
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::{Value, json};
+
+use super::{Config, FILE, SECRET, SECRET_KEY, VOLUME};
+
+fn push(list: &mut Value, item: Value) {
+    match list {
+        Value::Array(items) => items.push(item),
+        _ => *list = json!([item]),
+    }
+}
+
+/// Changes nothing if the values of the HelmChartConfig rule it out.
+pub fn apply(config: &Config, objects: &mut [Value]) -> Result<()> {
+    const ONE_POD: &str = "--acme-email needs a Deployment with one replica, since a challenge must reach the pod that expects it";
+    let deployment = objects.iter_mut().find(|object| object["kind"] == "Deployment").context(ONE_POD)?;
+    let spec = &mut deployment["spec"];
+    ensure!(spec["replicas"].as_u64().unwrap_or(1) <= 1, ONE_POD);
+
+    // A pod tries its renewals as it starts, and then only a day later. So it must get the challenges before it is ready.
+    spec["replicas"] = spec["replicas"].as_u64().unwrap_or(1).into();
+    spec["strategy"] =
+        json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": 0, "maxUnavailable": 1}});
+    add_to_pod(config, &mut spec["template"]["spec"]);
+    if let Some(service) = objects.iter_mut().find(|object| object["kind"] == "Service") {
+        service["spec"]["publishNotReadyAddresses"] = true.into();
+    }
+    Ok(())
+}
+
+fn add_to_pod(config: &Config, pod: &mut Value) {
+    let mount = json!({"name": VOLUME, "mountPath": "/acme"});
+    let traefik = &mut pod["containers"][0];
+    push(&mut traefik["volumeMounts"], mount.clone());
+
+    let resolver = format!("--certificatesresolvers.{}.acme", config.resolver());
+    for flag in [
+        format!("{resolver}.email={}", config.email),
+        format!("{resolver}.caserver={}", config.server),
+        format!("{resolver}.storage={FILE}"),
+        format!("{resolver}.keytype=EC256"),
+        format!("{resolver}.httpchallenge.entrypoint=web"),
+        // Its errors are quoted in events.
+        "--log.nocolor=true".to_owned(),
+    ] {
+        // The kubelet would expand `$(NAME)`.
+        push(&mut traefik["args"], flag.replace('$', "$$").into());
+    }
+
+    // Traefik refuses a file that others can read, and cannot write to a Secret's volume.
+    let script = format!("umask 077; [ ! -e /saved/{SECRET_KEY} ] || cat /saved/{SECRET_KEY} >{FILE}");
+    let mut restore = json!({
+        "name": "restore-certificates",
+        "command": ["/bin/sh", "-c", script],
+        "volumeMounts": [mount, {"name": "acme-saved", "mountPath": "/saved", "readOnly": true}],
+    });
+    for field in ["image", "imagePullPolicy", "resources", "securityContext"] {
+        if let Some(value) = traefik.get(field) {
+            restore[field] = value.clone();
+        }
+    }
+
+    push(&mut pod["initContainers"], restore);
+    push(&mut pod["volumes"], json!({"name": VOLUME, "emptyDir": {"medium": "Memory", "sizeLimit": "16Mi"}}));
+    push(
+        &mut pod["volumes"],
+        json!({"name": "acme-saved", "secret": {"secretName": SECRET, "optional": true}}),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn several_pods_are_refused_and_left_as_they_are() {
+        let config = Config {
+            email: "a@example.com".to_owned(),
+            server: http::Uri::from_static("https://ca.example/dir"),
+        };
+        for workload in [json!({"kind": "DaemonSet"}), json!({"kind": "Deployment", "spec": {"replicas": 2}})]
+        {
+            let mut objects = [workload.clone()];
+            assert!(apply(&config, &mut objects).is_err());
+            assert_eq!(objects, [workload]);
+        }
+    }
+}

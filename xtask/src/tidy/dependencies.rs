@@ -143,6 +143,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("kube-proxy", &["api-machinery", "api-client", "host", "pod-rules"]),
+    ("offline-pods", &["api-machinery", "api-client", "host", "kubelet", "pki"]),
     ("pod-network", &["api-client", "host"]),
     ("network-policy", &["api-machinery", "api-client", "host", "pod-rules"]),
     ("addons", &["api-machinery", "api-client", "host", "pod-rules", "pod-streams"]),

@@ -17,7 +17,7 @@
 //!    `local_path`, `devices`, `dra`, `cgroups`, `allocation`, `user_namespaces`, `runtime_class`, `containerd`,
 //!    `builtin_runtime`, `runtime_daemon` (the process of either), `managed_runtime` (the one that the node chose),
 //!    `external_runtime`, `image_archives`, `log_rotation`, `cpu_manager`, `host_setup`, `host_ports`, `standard_paths`,
-//!    `port_guard`.
+//!    `port_guard`, `pod_inputs`.
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
 //!    `topology_manager`, `volume_sessions`, `migrations`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
@@ -83,6 +83,7 @@ mod pod;
 mod pod_bridge;
 mod pod_certificates;
 pub mod pod_evidence;
+pub mod pod_inputs;
 mod pod_resources;
 mod pod_setup;
 mod pod_workers;

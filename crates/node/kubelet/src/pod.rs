@@ -21,6 +21,11 @@ pub(crate) fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
+/// Whether the pod comes from the node's disk, because no server has responded yet. No server issues the resourceVersion 0.
+pub(crate) fn is_saved_copy(pod: &Pod) -> bool {
+    pod.metadata.resource_version.as_deref().is_some_and(|version| version.parse() == Ok(0_u64))
+}
+
 pub(crate) fn is_host_network(pod: &Pod) -> bool {
     spec(pod).host_network.unwrap_or(false)
 }

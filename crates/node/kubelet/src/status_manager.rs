@@ -19,7 +19,7 @@ use serde_json::{Map, Value, json};
 use crate::api::{REQUEST_TIMEOUT, RequestError, delete_pod};
 use crate::events::EventRecorder;
 use crate::lifecycle::{REJECTED, SYSCTL_FORBIDDEN};
-use crate::pod::{name, namespace, uid};
+use crate::pod::{is_saved_copy, name, namespace, uid};
 
 /// The delay after the first failed write; it doubles with each further one.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);
@@ -224,7 +224,12 @@ fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     }
 
     // The UID keeps the patch from reaching a new pod of the same name.
-    Some(json!({"metadata": {"uid": pod.metadata.uid}, "status": changes}))
+    let mut patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": changes});
+    if is_saved_copy(pod) {
+        // This keeps it from reaching a server, whose pod has another status.
+        patch["metadata"]["resourceVersion"] = "0".into();
+    }
+    Some(patch)
 }
 
 /// A patch merges maps, so the keys that `new` lacks must be deleted with null.

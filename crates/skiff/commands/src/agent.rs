@@ -38,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use crate::deleted_node;
 use crate::flags::{AgentFlags, NodeFlags};
 use crate::load_balancers::announce;
+use crate::saved_pods;
 use crate::tasks::supervise;
 
 const KUBELET_PORT: u16 = 10250;
@@ -50,6 +51,9 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
     let mut lock = RoleLock::acquire(&flags.node.data_dir, "agent")?;
     // The kubelet does so too, but it may have to wait for a server first.
     kubelet::thaw_paused_pods(&flags.node.data_dir);
+    if !flags.node.offline_pods {
+        saved_pods::erase(&flags.node.data_dir);
+    }
     check_component_args(&flags.node)?;
     let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
     flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
@@ -104,8 +108,8 @@ async fn start_components(
 
     let reports = kubelet.process_reports.clone();
     let dns = dns_config(node, &kubelet);
-    let kubelet_context = base.context(credentials.kubelet);
-    let proxy_context = base.context(credentials.proxy);
+    let (kubelet_context, proxy_context) =
+        saved_pods::contexts(node, base, credentials.kubelet, credentials.proxy)?;
     components.spawn_boxed(deleted_node::watch(kubelet_context.clone(), flags.join.server.is_some()));
     if flags.join.server.is_some() {
         components.spawn_boxed(adoption.follow(kubelet_context.clone()));

@@ -23,6 +23,7 @@ pub async fn watch(kubelet: Context, can_join: bool) -> Result<()> {
 
 /// Call it while no kubelet runs. A failure is logged, since the deletion is what the caller has to report.
 pub async fn stop_pods(data_dir: &Path) {
+    crate::saved_pods::erase(data_dir);
     match try_stop_pods(data_dir).await {
         Ok(()) => tracing::warn!("stopped this node's pods, because its Node was deleted"),
         Err(error) => tracing::error!(

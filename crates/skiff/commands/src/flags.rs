@@ -185,6 +185,9 @@ pub struct NodeFlags {
     /// Let cluster administrators replace this machine's binary with `skiff upgrade --cluster`
     #[arg(long)]
     pub allow_cluster_upgrade: bool,
+    /// After a start without a server, run the pods that ran before; this keeps their Secrets on the node's disk
+    #[arg(long)]
+    pub offline_pods: bool,
     /// Do not run kube-proxy, so that another implementation can handle Services
     #[arg(long)]
     pub disable_kube_proxy: bool,

@@ -39,6 +39,7 @@ mod policy_enforcement;
 #[cfg(test)]
 mod quoted_commands;
 mod runtime_classes;
+mod saved_pods;
 mod secret_arguments;
 mod server;
 mod server_condition;

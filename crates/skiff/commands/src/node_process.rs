@@ -172,6 +172,13 @@ pub async fn stop(data_dir: &Path) -> Result<()> {
     supervisor::stop(agent, STOP_TIMEOUT).await.context("cannot stop the agent")
 }
 
+/// For `--disable-agent`. No agent would keep the saved pods and their Secrets current.
+pub async fn disable(data_dir: &Path) -> Result<()> {
+    stop(data_dir).await?;
+    crate::saved_pods::erase(data_dir);
+    Ok(())
+}
+
 /// Stops an agent whose Node was deleted. The agent outlives the server, and a restart of the server is expected to register the
 /// node again.
 pub async fn stop_if_unregistered(client: &kube::Client, node: &str, data_dir: &Path) -> Result<()> {

@@ -128,7 +128,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     if !flags.disable_agent {
         start_agent(&flags, connection, context, reports, &mut components).await?;
     } else {
-        node_process::stop(&plan.data_dir).await?;
+        node_process::disable(&plan.data_dir).await?;
     }
 
     let outcome = supervise(components, &shutdown).await;

@@ -12,7 +12,7 @@ pub struct LastingProblem {
 pub const NOTIFICATIONS_FAILED: Problem =
     Problem { reason: "NotificationsFailed", resolved_reason: "NotificationsDelivered" };
 
-static LASTING_PROBLEMS: [LastingProblem; 10] = [
+static LASTING_PROBLEMS: [LastingProblem; 11] = [
     LastingProblem {
         problem: NOTIFICATIONS_FAILED,
         what: "its server cannot send notifications",
@@ -27,6 +27,11 @@ static LASTING_PROBLEMS: [LastingProblem; 10] = [
         problem: problem::POD_PIDS_EXHAUSTED,
         what: "its pods cannot start processes or threads",
         fix: "Delete the pod that leaks them. To cap each pod, set podPidsLimit in the kubelet's configuration.",
+    },
+    LastingProblem {
+        problem: Problem { reason: "OfflinePodsNotSaved", resolved_reason: "OfflinePodsSaved" },
+        what: "it cannot save its pods, which may not run after a boot without a server",
+        fix: "Free space in its data directory, or repair that disk. The node tries again every ten seconds.",
     },
     LastingProblem {
         problem: problem::SNAPSHOT_FAILED,

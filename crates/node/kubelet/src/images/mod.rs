@@ -32,7 +32,7 @@ use crate::image_names::with_tag;
 use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
 use crate::object_cache::ObjectCache;
-use crate::pod::uid;
+use crate::pod::{is_saved_copy, uid};
 use crate::runtime::{Progress, Runtime};
 use crate::tokens::TokenManager;
 
@@ -304,7 +304,8 @@ impl ImageManager {
         pod: &Pod,
         request: &ImageRequest<'_>,
     ) -> Result<Option<Image>, Waiting> {
-        if request.is_always_pulled() {
+        // A node without a server probably has no registry either, and runs what it ran before.
+        if request.is_always_pulled() && !is_saved_copy(pod) {
             return Ok(None);
         }
 

@@ -26,7 +26,7 @@ use crate::config::Config;
 use crate::eviction::{Conditions, pressure_rejection};
 use crate::lifecycle::REJECTED;
 use crate::node_shutdown;
-use crate::pod::{grace_period, is_mirror, is_terminal, name, uid};
+use crate::pod::{grace_period, is_mirror, is_saved_copy, is_terminal, name, uid};
 use crate::podspec::add_recorded_container;
 use crate::runtime::{POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
@@ -70,6 +70,11 @@ impl Inbox {
 pub(crate) fn informer(context: &Context, node: &str) -> Informer<Pod> {
     let selection = Selection::from(selector::on_node(node));
     Informer::start(&context.tasks, context.shutdown.clone(), Api::all(context.client.clone()), selection)
+}
+
+/// Whether the pods come from the node's disk, in a list with the revision 0. That may lack some, so none counts as gone.
+fn has_saved_pods(informer: &Informer<Pod>) -> bool {
+    informer.revision() == 0 && informer.list().iter().any(|pod| is_saved_copy(pod))
 }
 
 /// The states of the node in which it rejects new pods.
@@ -151,7 +156,12 @@ impl SyncLoop {
 
             let cleanup_due = async {
                 match cleanup_at {
-                    Some(at) if has_synced => tokio::time::sleep_until(at).await,
+                    Some(at) if has_synced => {
+                        if has_saved_pods(&informer) {
+                            informer.reached(1).await;
+                        }
+                        tokio::time::sleep_until(at).await;
+                    }
                     _ => std::future::pending().await,
                 }
             };
@@ -334,7 +344,7 @@ impl SyncLoop {
     /// the next pod must not be rejected because a teardown is slow.
     fn release_inactive_pods(&self) {
         // An unreadable pod may be running, and its UID is unknown.
-        if !self.informer.unreadable().is_empty() {
+        if !self.informer.unreadable().is_empty() || has_saved_pods(&self.informer) {
             return;
         }
 

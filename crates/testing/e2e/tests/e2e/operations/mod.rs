@@ -5,6 +5,7 @@ pub mod console;
 mod damaged_files;
 mod deleted_volumes;
 mod double_mishaps;
+mod edge_site;
 pub mod etcd;
 mod etcd_versions;
 pub mod failures;

@@ -1,9 +1,9 @@
 #!/bin/sh
-# usage: boot.sh STATE CGROUP
-# Gives a machine an empty disk, so that the manual's commands can use their default paths.
+# usage: boot.sh STATE CGROUP [DISK]
+# Gives a machine an empty disk, or that of an earlier boot, so that the manual's commands can use their default paths.
 set -eu
 state=$1
-disk=$(mktemp -d "$state/$(hostname)/disk.XXXX")
+disk=${3:-$(mktemp -d "$state/$(hostname)/disk.XXXX")}
 
 mount -t tmpfs run /run
 mkdir -p /run/systemd/system /run/etc /run/work "$disk/lib" "$disk/bin"
@@ -20,5 +20,5 @@ echo "127.0.0.1 localhost
 echo "nameserver 127.0.0.1" >/etc/resolv.conf
 
 install "$(dirname "$0")/systemctl.sh" /usr/local/bin/systemctl
-ln -s "$PWD/out/bin/kubectl" /usr/local/bin
+ln -sf "$PWD/out/bin/kubectl" /usr/local/bin
 touch "$state/booted"

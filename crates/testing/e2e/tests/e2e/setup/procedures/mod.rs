@@ -24,9 +24,31 @@ impl<'a> Host<'a> {
     }
 
     pub fn boot_with_empty_disk(&self) {
+        self.boot("");
+    }
+
+    /// Cuts the power, and boots from the same disk. `commands` run before the service starts.
+    pub fn reboot(&self, service: &str, commands: &str) {
+        self.run("cd /etc; tar -cf /var/lib/etc.tar skiff* systemd/system");
+        self.machine.switch_off();
+        self.boot(
+            &self.network.inside(&format!("ls -dt {}/disk.* | head -n 1", self.machine.data().display())),
+        );
+
+        // The machine's network namespace has outlasted it.
+        self.run(&format!(
+            "nft flush ruleset
+             for link in $(ip -br link | cut -d' ' -f1 | grep '^skiff'); do ip link delete $link; done
+             tar -C /etc -xf /var/lib/etc.tar; {commands}; systemctl start {service}"
+        ));
+    }
+
+    fn boot(&self, disk: &str) {
         let state = self.network.state().display();
-        self.machine
-            .switch_on(&format!("sh {BOOT} {state} {} >>{state}/boot.log 2>&1;", self.machine.cgroup()));
+        self.machine.switch_on(&format!(
+            "sh {BOOT} {state} {} {disk} >>{state}/boot.log 2>&1;",
+            self.machine.cgroup()
+        ));
         until(60, "the machine has booted", || std::fs::remove_file(format!("{state}/booted")).is_ok());
     }
 

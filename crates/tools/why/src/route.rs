@@ -247,7 +247,9 @@ impl Route {
         }
 
         if let Some(hostname) = name.pod {
-            let Some(request) = Request::get("v1/pods", name.namespace, hostname) else { return };
+            let pod_name =
+                pod_with_hostname(snapshot, name.namespace, hostname, name.service).unwrap_or(hostname);
+            let Some(request) = Request::get("v1/pods", name.namespace, pod_name) else { return };
             let Some(pod) = snapshot.evidence.get(request) else { return };
             let pod = PodSubject { snapshot, object: (*pod).clone() };
             return match missing_pod_record(&pod, hostname, &service) {
@@ -508,11 +510,28 @@ fn wrong_dns_policy(client: &PodSubject<'_>) -> Option<Cause> {
     ))
 }
 
+/// The name of the pod that has set this hostname and subdomain, if the snapshot has it.
+fn pod_with_hostname<'a>(
+    snapshot: &'a ClusterSnapshot,
+    namespace: &str,
+    hostname: &str,
+    subdomain: &str,
+) -> Option<&'a str> {
+    let pod = snapshot.pods.iter().find(|pod| {
+        pod.metadata.namespace.as_deref() == Some(namespace)
+            && pod_rules::status::is_active(*pod)
+            && pod.spec.as_ref().is_some_and(|spec| {
+                spec.hostname.as_deref() == Some(hostname) && spec.subdomain.as_deref() == Some(subdomain)
+            })
+    });
+    pod?.metadata.name.as_deref()
+}
+
 /// Why `HOSTNAME.SERVICE` does not resolve to the pod of that name.
 fn missing_pod_record(pod: &PodSubject<'_>, hostname: &str, service: &Value) -> Option<Cause> {
     let name = service.str_at("/metadata/name");
     let cause = if pod.object.is_null() {
-        // A pod with another name may have set this hostname.
+        // In another namespace, a pod with another name may have set this hostname.
         Cause::new(text!("there is no pod {}", hostname)).guess()
     } else if pod.spec()["subdomain"] != name {
         Cause::new(text!(

@@ -219,6 +219,8 @@ pub const KINDS: &[Kind] = {
              agent/plugins_registry/** agent/images/** agent/pod-manifests/** agent/etc/** agent/cni/net.d/** \
              agent/runtime/containers/*/upper/** agent/runtime/containers/*/volume-*/**",
         ),
+        agent(Rebuilt, Json, "agent/pushed-images/record.json"),
+        agent(Rebuilt, File, "agent/pushed-images.lock agent/pushed-images/uploads/*"),
         agent(Foreign, ByOwner, "config.json agent/seccomp/**"),
         // The built-in runtime, which may be running while the agent starts.
         agent(

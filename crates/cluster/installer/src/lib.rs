@@ -1,5 +1,5 @@
 //! `skiff install`, `skiff upgrade`, `skiff stop` and `skiff uninstall`: the binary and its systemd unit on one machine.
-//! `cluster_upgrade` runs the upgrade on every machine of a cluster.
+//! `cluster_upgrade` runs the upgrade on every machine of a cluster, and `image_push` sends images the same way.
 
 #[macro_use]
 extern crate printing;
@@ -7,6 +7,7 @@ extern crate printing;
 mod binary;
 pub mod cluster_upgrade;
 mod environment;
+pub mod image_push;
 pub mod install;
 pub mod installed;
 mod joining;

@@ -21,21 +21,20 @@ use crate::runtime::Runtime;
 const MAX_PASSWORD_BYTES: u64 = 64 << 10;
 const SHORT_ID_LENGTH: usize = 12;
 
-/// Flags of `skiff images`.
+/// The flags of `skiff images` that select this machine's runtime.
 #[derive(Args, Clone, Debug)]
-pub struct ImagesFlags {
+pub struct RuntimeFlags {
     /// The node's data directory; defaults to the configured one
     #[arg(long, short = 'd', global = true, env = "SKIFF_DATA_DIR")]
-    data_dir: Option<PathBuf>,
+    pub data_dir: Option<PathBuf>,
     /// Path of a CRI socket; defaults to the one that the node uses
     #[arg(long, global = true, value_name = "PATH")]
-    socket: Option<PathBuf>,
-    #[command(subcommand)]
-    command: Option<ImagesCommand>,
+    pub socket: Option<PathBuf>,
 }
 
+/// The subcommands of `skiff images` that act on this machine.
 #[derive(Subcommand, Clone, Debug)]
-enum ImagesCommand {
+pub enum ImagesCommand {
     /// List the images; this is the default
     #[command(visible_alias = "ls")]
     List,
@@ -70,7 +69,11 @@ enum ImagesCommand {
 }
 
 /// Runs the command. `configured_data_dir` finds this machine's data directory.
-pub async fn run(flags: ImagesFlags, configured_data_dir: fn() -> Result<PathBuf>) -> Result<()> {
+pub async fn run(
+    flags: RuntimeFlags,
+    command: ImagesCommand,
+    configured_data_dir: fn() -> Result<PathBuf>,
+) -> Result<()> {
     let socket = match (flags.socket, flags.data_dir) {
         (Some(socket), _) => socket,
         (None, Some(data_dir)) => find_socket(&[data_dir])?,
@@ -86,7 +89,7 @@ pub async fn run(flags: ImagesFlags, configured_data_dir: fn() -> Result<PathBuf
         )
     })?;
 
-    match flags.command.unwrap_or(ImagesCommand::List) {
+    match command {
         ImagesCommand::List => {
             let images = runtime.images().await.context("cannot list images")?;
             for line in render_table(&images) {

@@ -12,7 +12,8 @@ use tokio_util::sync::CancellationToken;
 use crate::compression::decompress;
 use crate::error::{Error, Result, check_limit, invalid_data};
 use crate::file_range::FileRange;
-use crate::manifest::{Descriptor, Document, ImageConfig, MAX_DOCUMENT_BYTES, parse_json, select_for_node};
+use crate::manifest::{Descriptor, Document, ImageConfig, MAX_DOCUMENT_BYTES, parse_json, select_for};
+use crate::platform::node_architecture;
 use crate::reference::Reference;
 use crate::tar_reader::{Kind, TarReader, clean_path};
 
@@ -36,19 +37,20 @@ pub fn read_images(
     default_repository: &str,
     cancel: &CancellationToken,
 ) -> Result<Vec<ArchivedImage>> {
-    let members = spool_members(input, spool, cancel).map_err(Error::Archive)?;
-    let mut archive = Archive { members, config_bytes: 0 };
-
-    // Current versions of Docker write both formats. containerd prefers this one too.
-    let images = if archive.members.contains_key(Path::new("oci-layout")) {
-        archive.read_oci_images(default_repository)?
-    } else {
-        archive.read_docker_images()?
-    };
-    if images.is_empty() {
-        return Err(Error::InvalidImage("the archive lists no image"));
+    let Selection { images, skipped } =
+        Archive::spool(input, spool, cancel)?.select(node_architecture(), default_repository)?;
+    for (name, error) in skipped {
+        tracing::warn!(?name, %error, "skipping an entry of an image archive");
     }
     Ok(images)
+}
+
+/// What an archive has for one architecture.
+pub(crate) struct Selection {
+    /// There is at least one.
+    pub images: Vec<ArchivedImage>,
+    /// Signatures, attestations and images for other platforms, each with its name or else its digest.
+    pub skipped: Vec<(String, Error)>,
 }
 
 enum Member {
@@ -91,7 +93,7 @@ fn spool_members(
     Ok(members)
 }
 
-struct Archive {
+pub(crate) struct Archive {
     members: BTreeMap<PathBuf, Member>,
     config_bytes: u64,
 }
@@ -105,6 +107,29 @@ struct DockerImage {
 }
 
 impl Archive {
+    /// Copies the files of an archive to the empty file `spool`.
+    pub fn spool(input: &mut dyn Read, spool: File, cancel: &CancellationToken) -> Result<Archive> {
+        Ok(Archive { members: spool_members(input, spool, cancel).map_err(Error::Archive)?, config_bytes: 0 })
+    }
+
+    pub fn select(&mut self, architecture: &str, default_repository: &str) -> Result<Selection> {
+        self.config_bytes = 0;
+        // Current versions of Docker write both formats. containerd prefers this one too.
+        let mut selection = if self.members.contains_key(Path::new("oci-layout")) {
+            self.read_oci_images(architecture, default_repository)?
+        } else {
+            Selection { images: self.read_docker_images()?, skipped: Vec::new() }
+        };
+
+        if !selection.images.is_empty() {
+            return Ok(selection);
+        }
+        match selection.skipped.pop() {
+            Some((_, error)) => Err(error),
+            None => Err(Error::InvalidImage("the archive lists no image")),
+        }
+    }
+
     fn open_member(&self, name: &str) -> Result<FileRange> {
         let mut path = &clean_path(Path::new(name));
         for _ in 0..MAX_LINKS {
@@ -152,7 +177,7 @@ impl Archive {
         Ok(images)
     }
 
-    fn read_oci_images(&mut self, default_repository: &str) -> Result<Vec<ArchivedImage>> {
+    fn read_oci_images(&mut self, architecture: &str, default_repository: &str) -> Result<Selection> {
         let index = read_document(self.open_member("index.json")?)?;
         let Document::Index(entries) = Document::parse(&index)? else {
             return Err(Error::InvalidImage("index.json is not an index"));
@@ -167,32 +192,31 @@ impl Archive {
         }
 
         let mut images = Vec::new();
-        let mut last_skipped = None;
+        let mut skipped = Vec::new();
         for (name, entries) in groups {
-            match self.read_oci_image(&entries, default_repository) {
-                // Signatures, attestations and other platforms may be beside the images.
+            match self.read_oci_image(&entries, architecture, default_repository) {
                 Err(error @ (Error::NoMatchingPlatform { .. } | Error::UnsupportedMediaType(_))) => {
-                    tracing::warn!(?name, %error, "skipping an entry of an image archive");
-                    last_skipped = Some(error);
+                    skipped.push((name, error));
                 }
                 image => images.push(image?),
             }
         }
-
-        match last_skipped {
-            Some(error) if images.is_empty() => Err(error),
-            _ => Ok(images),
-        }
+        Ok(Selection { images, skipped })
     }
 
-    fn read_oci_image(&mut self, entries: &[Descriptor], default_repository: &str) -> Result<ArchivedImage> {
+    fn read_oci_image(
+        &mut self,
+        entries: &[Descriptor],
+        architecture: &str,
+        default_repository: &str,
+    ) -> Result<ArchivedImage> {
         let mut depth = 0;
-        let mut descriptor = select_for_node(entries, depth)?.clone();
+        let mut descriptor = select_for(architecture, entries, depth)?.clone();
         let name = annotated_name(&descriptor, default_repository);
         let manifest = loop {
             depth += 1;
             match Document::parse(&read_document(self.open_verified_blob(&descriptor)?)?)? {
-                Document::Index(entries) => descriptor = select_for_node(&entries, depth)?.clone(),
+                Document::Index(entries) => descriptor = select_for(architecture, &entries, depth)?.clone(),
                 Document::Manifest(manifest) => break manifest,
             }
         };

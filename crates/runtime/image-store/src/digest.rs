@@ -16,6 +16,7 @@ pub const PREFIX: &str = "sha256:";
 pub struct Digest(String);
 
 impl Digest {
+    /// Validates `sha256:HEX`.
     pub fn parse(text: &str) -> Result<Digest> {
         let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
         match text.strip_prefix(PREFIX) {
@@ -24,6 +25,7 @@ impl Digest {
         }
     }
 
+    /// Hashes the bytes.
     pub fn of(bytes: &[u8]) -> Digest {
         Digest::from_hash(ring::digest::digest(&SHA256, bytes))
     }
@@ -34,11 +36,17 @@ impl Digest {
         Digest(text)
     }
 
+    /// Hashes all of `input`.
+    pub fn of_reader(input: &mut dyn Read) -> io::Result<Digest> {
+        DigestReader::new(input).finish()
+    }
+
+    /// Without the prefix.
     pub fn hex(&self) -> &str {
         &self.0[PREFIX.len()..]
     }
 
-    pub fn verify(&self, actual: &Digest) -> Result<()> {
+    pub(crate) fn verify(&self, actual: &Digest) -> Result<()> {
         if self != actual {
             return Err(Error::DigestMismatch { expected: self.to_string(), actual: actual.to_string() });
         }

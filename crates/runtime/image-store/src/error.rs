@@ -41,6 +41,10 @@ pub enum Error {
     Archive(io::Error),
     #[error("the archive has no {0:?}: it is incomplete, or not a Docker or OCI image archive")]
     MissingMember(String),
+    #[error("the layer {0} was removed meanwhile; try again")]
+    MissingLayer(String),
+    #[error("the image {0} has no name with a repository and a tag; save it by such a name")]
+    Unnamed(String),
     #[error("failed to do request: {0}")]
     Request(http_client::CallError),
     #[error("the download was interrupted: {0}")]

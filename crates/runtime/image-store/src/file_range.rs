@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use offload::fs::File;
 
-use crate::digest::{Digest, DigestReader};
+use crate::digest::Digest;
 
 #[derive(Clone)]
 pub struct FileRange {
@@ -21,7 +21,7 @@ impl FileRange {
     }
 
     pub fn digest(&self) -> io::Result<Digest> {
-        DigestReader::new(&mut self.clone()).finish()
+        Digest::of_reader(&mut self.clone())
     }
 }
 

@@ -1,8 +1,9 @@
-//! Imports the images of an archive in a file or a FIFO.
+//! Imports the images of an archive in a file or a FIFO, and an image from the files of some of its layers.
 
 use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
@@ -17,8 +18,9 @@ use tokio_util::sync::CancellationToken;
 use crate::archive::read_images;
 use crate::catalog::{Catalog, Layers};
 use crate::downloads::open_for_update;
-use crate::error::{AtPath, Result, invalid_data};
+use crate::error::{AtPath, Error, Result, invalid_data};
 use crate::layer_builder::LayerBuilder;
+use crate::manifest::ImageConfig;
 use crate::reference::Reference;
 
 /// `docker save` is silent while it prepares a large image.
@@ -62,6 +64,30 @@ pub async fn import_archive(
         builder.commit_image(image.config, layers, image.names).await?;
     }
     Ok(names)
+}
+
+/// A layer without a file must be in the store. The caller does not have to prove that it has the content of that one, so this
+/// is only for administrators.
+pub async fn import_layers(
+    config: ImageConfig,
+    files: Vec<Option<PathBuf>>,
+    names: Vec<Reference>,
+    catalog: &Arc<Catalog>,
+    builder: &LayerBuilder,
+) -> Result<()> {
+    config.check_layer_count(files.len())?;
+
+    let mut layers = Layers::default();
+    for (id, file) in config.layers.iter().zip(files) {
+        if let Some(path) = file {
+            let blob = File::open(&path).at_path(&path)?;
+            builder.push_layer(&mut layers, id, Box::new(blob), None).await?;
+        } else {
+            let held = catalog.hold_layer(&id.chain_id);
+            layers.bottom_up.push(held.ok_or_else(|| Error::MissingLayer(id.diff_id.to_string()))?);
+        }
+    }
+    builder.commit_image(config, layers, names).await.map(drop)
 }
 
 fn open_input(path: &Path, cancel: &CancellationToken) -> io::Result<Box<dyn Read + Send>> {

@@ -127,19 +127,33 @@ impl Manifest {
 
 /// The entry that suits this node best, in an index that is inside `depth` others. An entry without a platform comes last.
 pub fn select_for_node(entries: &[Descriptor], depth: u64) -> Result<&Descriptor> {
+    select_for(node_architecture(), entries, depth)
+}
+
+/// Like [`select_for_node`], for a node of any architecture.
+pub(crate) fn select_for<'a>(
+    architecture: &str,
+    entries: &'a [Descriptor],
+    depth: u64,
+) -> Result<&'a Descriptor> {
     check_limit("the nesting of indexes", depth, MAX_INDEX_DEPTH)?;
 
     let rank = |entry: &Descriptor| match &entry.platform {
-        Some(platform) => platform.rank_on(node_architecture()),
+        Some(platform) => platform.rank_on(architecture),
         None => Some(usize::MAX),
     };
     let best = entries.iter().filter(|entry| rank(entry).is_some()).min_by_key(|entry| rank(entry));
-    best.ok_or_else(|| no_matching_platform(entries.iter().filter_map(|entry| entry.platform.as_ref())))
+    best.ok_or_else(|| {
+        no_matching_platform(architecture, entries.iter().filter_map(|entry| entry.platform.as_ref()))
+    })
 }
 
-fn no_matching_platform<'a>(offered: impl Iterator<Item = &'a Platform>) -> Error {
+pub(crate) fn no_matching_platform<'a>(
+    architecture: &str,
+    offered: impl Iterator<Item = &'a Platform>,
+) -> Error {
     Error::NoMatchingPlatform {
-        node: format!("linux/{}", node_architecture()),
+        node: format!("linux/{architecture}"),
         offered: offered.take(MAX_PLATFORMS_IN_ERROR).map(Platform::to_string).collect(),
     }
 }
@@ -198,7 +212,7 @@ impl ImageConfig {
     pub fn parse(bytes: Vec<u8>) -> Result<ImageConfig> {
         let platform: Platform = parse_json("image configuration", &bytes)?;
         if !platform.is_linux() {
-            return Err(no_matching_platform([&platform].into_iter()));
+            return Err(no_matching_platform(node_architecture(), [&platform].into_iter()));
         }
 
         let fields: ConfigFields = parse_json("image configuration", &bytes)?;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use api_machinery::clock::Clock;
 use api_machinery::{literal_json, untrusted_json};
@@ -10,8 +10,9 @@ use cri::messages::*;
 use grpc::{Service, Status};
 
 use crate::error::Error;
-use crate::manifest::parse_json;
+use crate::manifest::{ImageConfig, parse_json};
 use crate::records::ImageRecord;
+use crate::reference::Reference;
 use crate::store::Store;
 
 /// A status travels in a header, and ends up in a pod's events.
@@ -28,6 +29,8 @@ impl Store {
             .unary("/runtime.v1.ImageService/RemoveImage", self.bind(remove_image))
             .unary("/runtime.v1.ImageService/ImageFsInfo", self.bind(image_fs_info))
             .unary(IMPORT_ARCHIVE_METHOD, self.bind(import_archive))
+            .unary(FIND_LAYERS_METHOD, self.bind(find_layers))
+            .unary(IMPORT_LAYERS_METHOD, self.bind(import_layers))
             .unary(PULL_PROGRESS_METHOD, self.bind(pull_progress))
     }
 
@@ -103,6 +106,20 @@ async fn import_archive(
 ) -> Result<ImportArchiveResponse, Status> {
     let names = store.import_archive(Path::new(OsStr::from_bytes(&request.path))).await?;
     Ok(ImportArchiveResponse { names })
+}
+
+async fn find_layers(store: Store, request: FindLayersRequest) -> Result<FindLayersResponse, Status> {
+    let layers = ImageConfig::parse(request.config)?.layers;
+    let present = layers.iter().map(|layer| store.catalog.hold_layer(&layer.chain_id).is_some()).collect();
+    Ok(FindLayersResponse { present })
+}
+
+async fn import_layers(store: Store, request: ImportLayersRequest) -> Result<ImportLayersResponse, Status> {
+    let names = request.names.iter().map(|name| Reference::parse(name)).collect::<Result<_, _>>()?;
+    let file = |path: &Vec<u8>| (!path.is_empty()).then(|| PathBuf::from(OsStr::from_bytes(path)));
+    let files = request.paths.iter().map(file).collect();
+    store.import_layers(ImageConfig::parse(request.config)?, files, names).await?;
+    Ok(ImportLayersResponse {})
 }
 
 async fn pull_progress(store: Store, request: PullProgressRequest) -> Result<PullProgressResponse, Status> {

@@ -14,7 +14,7 @@ use crate::digest::Digest;
 use crate::downloads::Downloads;
 use crate::error::{Error, Result};
 use crate::layer_builder::LayerBuilder;
-use crate::manifest::ContainerDefaults;
+use crate::manifest::{ContainerDefaults, ImageConfig};
 use crate::pull::{Progress, Pull};
 use crate::records::Layout;
 use crate::reference::Reference;
@@ -198,6 +198,19 @@ impl Store {
     pub async fn import_archive(&self, path: &Path) -> Result<Vec<String>> {
         match crate::import::import_archive(path, None, &self.catalog, &self.builder).await {
             Ok(names) => Ok(names),
+            Err(error) => Err(self.release_space_after(error).await),
+        }
+    }
+
+    /// Creates an image from the layers in the store and the files of the others.
+    pub(crate) async fn import_layers(
+        &self,
+        config: ImageConfig,
+        files: Vec<Option<PathBuf>>,
+        names: Vec<Reference>,
+    ) -> Result<()> {
+        match crate::import::import_layers(config, files, names, &self.catalog, &self.builder).await {
+            Ok(()) => Ok(()),
             Err(error) => Err(self.release_space_after(error).await),
         }
     }

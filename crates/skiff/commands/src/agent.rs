@@ -353,7 +353,8 @@ async fn join_server(
     let mode = flags.join.egress_selector_mode;
     let context = base.context(joined.client.clone());
     let services = flags.node.addressing.service_cidrs()[0].to_string();
-    let upgrades = LocalMachine::new("agent", flags.node.allow_cluster_upgrade).into_tunnel_handler();
+    let upgrades =
+        LocalMachine::new("agent", flags.node.allow_cluster_upgrade, &node.data_dir).into_tunnel_handler();
     join::tunnel::start(&context, &joined, mode, &node.name, kubelet, &services, Some(upgrades))?;
 
     let tls = ServerTls {

@@ -140,8 +140,8 @@ pub enum Command {
     Import(import::command::ImportFlags),
     /// Repair the embedded store
     Store(backup::repair::StoreFlags),
-    /// List, pull, import and remove the container images of this node
-    Images(kubelet::images_command::ImagesFlags),
+    /// Manage the container images of this node, or push images to the nodes of a cluster
+    Images(crate::images::ImagesFlags),
     /// Create and manage multi-node clusters on this machine
     Cluster(ClusterFlags),
     /// Print a directory for KUBEBUILDER_ASSETS, so that controller-runtime's envtest runs on Skiff

@@ -21,6 +21,7 @@ mod flags;
 mod help;
 mod high_availability;
 mod host_changes;
+mod images;
 mod import;
 mod k3s_volumes;
 mod kubelet_access;
@@ -255,8 +256,7 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
     match command {
         Command::Runtime(flags) => cri_server::run(*flags, shutdown).await,
         Command::Images(flags) => {
-            let command = kubelet::images_command::run(flags, settings::config_file::data_dir);
-            shutdown.run_until_cancelled(command).await.context("interrupted")?
+            shutdown.run_until_cancelled(images::run(flags)).await.context("interrupted")?
         }
         Command::Server(flags) => host_changes::run(flags, shutdown, server::run).await,
         Command::Agent(flags) => host_changes::run(flags, shutdown, agent::run).await,

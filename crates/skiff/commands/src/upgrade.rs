@@ -53,7 +53,7 @@ pub fn handler(
             address: (config.advertise_address, config.port).into(),
             has_node: !flags.disable_agent,
         },
-        machine: LocalMachine::new("server", flags.node.allow_cluster_upgrade),
+        machine: LocalMachine::new("server", flags.node.allow_cluster_upgrade, &flags.node.data_dir),
         data_dir: flags.node.data_dir.clone(),
         datastore: datastore.clone(),
         installation: flags.own_installation()?,

@@ -120,6 +120,18 @@ impl Client {
         Ok(response.names)
     }
 
+    /// Built-in runtime only: which layers of the image with this configuration it has.
+    pub async fn find_layers(&self, config: Vec<u8>) -> Result<Vec<bool>, Error> {
+        let response: FindLayersResponse =
+            self.connection.unary(FIND_LAYERS_METHOD, FindLayersRequest { config }, READ_TIMEOUT).await?;
+        Ok(response.present)
+    }
+
+    /// Built-in runtime only: creates an image from the layers that it has and the files of the others.
+    pub async fn import_layers(&self, request: ImportLayersRequest) -> Result<ImportLayersResponse, Error> {
+        self.connection.unary(IMPORT_LAYERS_METHOD, request, IMAGE_PULL_LIMIT).await
+    }
+
     /// Built-in runtime only: how far the pull of an image is. All zero if none has begun to download layers.
     pub async fn pull_progress(&self, image: &str) -> Result<PullProgressResponse, Error> {
         let request = PullProgressRequest { image: image.to_owned() };

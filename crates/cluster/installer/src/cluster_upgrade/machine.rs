@@ -10,6 +10,7 @@ use api_client::tunnel::RequestHandler;
 use api_machinery::status::ApiError;
 use bytes::Bytes;
 use host::process::Daemon;
+use kubelet::image_push::{self, ImageReceiver};
 use offload::PathExt;
 use offload::fs::{File, Permissions};
 use serde_json::{Value, json};
@@ -32,12 +33,18 @@ pub struct LocalMachine {
     role: &'static str,
     has_opted_in: bool,
     running_digest: OnceCell<String>,
+    images: ImageReceiver,
 }
 
 impl LocalMachine {
-    /// `role` is `server` or `agent`. A machine that has not opted in only reports its status.
-    pub fn new(role: &'static str, has_opted_in: bool) -> LocalMachine {
-        LocalMachine { role, has_opted_in, running_digest: OnceCell::new() }
+    /// `role` is `server` or `agent`. A machine that has not opted in only reports its status and takes images.
+    pub fn new(role: &'static str, has_opted_in: bool, data_dir: &Path) -> LocalMachine {
+        LocalMachine {
+            role,
+            has_opted_in,
+            running_digest: OnceCell::new(),
+            images: ImageReceiver::new(data_dir),
+        }
     }
 
     /// Serves the requests that arrive through an agent's tunnels.
@@ -50,6 +57,10 @@ impl LocalMachine {
     }
 
     pub(super) async fn handle(&self, path: &str, body: Bytes) -> Result<Value, ApiError> {
+        if let Some(operation) = image_push::protocol::Operation::parse(path) {
+            return self.images.handle(operation, body).await;
+        }
+
         let operation = Operation::parse(path).ok_or_else(|| ApiError::bad_request("invalid operation"))?;
         self.perform(operation, body).await.map_err(into_api_error)
     }

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use datastore::Datastore;
 use futures::future::BoxFuture;
+use kubelet::image_push;
 use rotation::ServerIdentity;
 use serde_json::{Value, json};
 
@@ -87,8 +88,11 @@ impl UpgradeServer {
     }
 
     async fn relay(&self, name: &str, operation: &str, body: &[u8]) -> Result<Value, ApiError> {
-        let operation =
-            Operation::parse(operation).ok_or_else(|| ApiError::bad_request("invalid operation"))?;
+        if Operation::parse(operation).is_none()
+            && image_push::protocol::Operation::parse(operation).is_none()
+        {
+            return Err(ApiError::bad_request("invalid operation"));
+        }
         let mut failure = ApiError::bad_request("the cluster has no such server");
 
         // A server has a record for each port that it has ever had.

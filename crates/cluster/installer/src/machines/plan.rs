@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, bail};
 use api_machinery::terminal::escape;
 use join::skew::{self, Skew};
 
-use super::protocol::{Operation, Status};
+use super::protocol::Status;
 
 /// A server or an agent.
 #[derive(Debug)]
@@ -45,7 +45,7 @@ pub struct Target {
 
 impl Machine {
     /// The path of an operation on this machine.
-    pub fn path(&self, operation: &Operation) -> String {
+    pub fn path(&self, operation: &dyn fmt::Display) -> String {
         let group = if self.is_server { "servers" } else { "agents" };
         format!("{group}/{}/{operation}", api_client::path::escape(&self.name))
     }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::loader::ImageLoader;
 use super::names::read_image_names;
+use super::pushed::PushedImages;
 use crate::image_names::full_image_name;
 
 const FORMAT: u32 = 1;
@@ -43,9 +44,32 @@ pub(crate) struct ArchivedImages {
     known: Arc<Mutex<Known>>,
     /// When each archive's last import for a pod ended. Held during such an import.
     reimported: Arc<tokio::sync::Mutex<BTreeMap<PathBuf, Instant>>>,
+    pushed: Option<PushedImages>,
 }
 
 impl ArchivedImages {
+    /// Archives that are older than one of the `pushed` images leave it its names.
+    pub fn beside(pushed: PushedImages) -> Self {
+        Self { pushed: Some(pushed), ..Self::default() }
+    }
+
+    /// Imports an archive of the images directory.
+    pub(super) async fn import(&self, loader: &ImageLoader, path: &Path) -> anyhow::Result<Vec<String>> {
+        match &self.pushed {
+            Some(pushed) => pushed.import_archive(loader, path).await,
+            None => super::import_archive(loader, path).await,
+        }
+    }
+
+    /// Completes an [`import`](Self::import) that an earlier kubelet began.
+    pub(super) async fn restore_pushed_names(&self, loader: &ImageLoader) {
+        if let Some(pushed) = &self.pushed
+            && let Err(error) = pushed.resume(loader).await
+        {
+            tracing::error!(error = format!("{error:#}"), "failed to check the names of pushed images");
+        }
+    }
+
     /// Begins with what an earlier kubelet has saved in `file`.
     pub(super) fn load(&self, loader: ImageLoader, file: Option<&Path>) {
         let mut archives = BTreeMap::new();
@@ -123,7 +147,7 @@ impl ArchivedImages {
         reimported.retain(|_, at| at.elapsed() < REIMPORT_INTERVAL);
         archives.retain(|path| !reimported.contains_key(path));
         for path in archives {
-            match super::import_archive(&loader, &path).await {
+            match self.import(&loader, &path).await {
                 Ok(_) => {
                     tracing::info!(image, archive = ?path, "imported an archive again for a missing image")
                 }

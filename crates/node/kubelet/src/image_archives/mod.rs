@@ -4,6 +4,8 @@ mod contents;
 mod decompress;
 mod loader;
 mod names;
+pub(crate) mod pushed;
+pub(crate) mod separate_layers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -129,6 +131,7 @@ impl ArchiveImporter {
         self.archived = archived.clone();
         archived.load(self.loader.clone(), names_file.as_deref());
 
+        archived.restore_pushed_names(&self.loader).await;
         self.import(ImportScope::All).await;
         ready.send_replace(true);
         loop {
@@ -202,7 +205,7 @@ impl ArchiveImporter {
                 None => 0,
             };
 
-            match import_file(&self.loader, &path).await {
+            match self.import_file(&path).await {
                 Ok(loaded) => {
                     if !loaded.is_empty() {
                         self.archived.insert(&path, &fingerprint, loaded.clone());
@@ -226,6 +229,15 @@ impl ArchiveImporter {
             tracing::warn!(%error, "failed to record which archives could not be imported");
         }
         imported_any
+    }
+
+    async fn import_file(&self, path: &Path) -> Result<Vec<String>> {
+        ensure!(
+            has_suffix(path, &SUPPORTED),
+            "unsupported format; the name must end in {}",
+            SUPPORTED.join(", ")
+        );
+        self.archived.import(&self.loader, path).await
     }
 
     fn record_failure(&mut self, path: PathBuf, fingerprint: String, attempts: u32, error: &anyhow::Error) {
@@ -291,15 +303,6 @@ fn fingerprint_of(path: &Path) -> String {
     let fingerprint =
         path.stat().and_then(|metadata| Ok(format!("{} {:?}", metadata.len(), metadata.modified()?)));
     fingerprint.unwrap_or_else(|error| error.to_string())
-}
-
-async fn import_file(loader: &ImageLoader, path: &Path) -> Result<Vec<String>> {
-    ensure!(
-        has_suffix(path, &SUPPORTED),
-        "unsupported format; the name must end in {}",
-        SUPPORTED.join(", ")
-    );
-    import_archive(loader, path).await
 }
 
 /// Imports the archive at an absolute path. Returns the names of its images, unless the runtime is containerd.

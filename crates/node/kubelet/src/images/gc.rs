@@ -18,6 +18,7 @@ use crate::config::Config;
 use crate::config::image_gc::ImageSettings;
 use crate::events::EventRecorder;
 use crate::image_archives::ImportedNames;
+use crate::image_archives::pushed::PushedImages;
 use crate::metrics::IMAGES_COLLECTED;
 use crate::runtime::Runtime;
 
@@ -175,6 +176,8 @@ impl ImageGcManager {
         let mut used = used_images(&*self.runtime).await?;
         let images = self.runtime.images().await?;
         used.extend(self.imported.borrow().iter().cloned());
+        // One that was pulled before it was pushed does not look imported.
+        used.extend(PushedImages::of(&self.data_dir).ids());
 
         let now = self.clock.now();
         let mut records = self.records.lock().await;
@@ -342,6 +345,20 @@ mod tests {
             .create_container(CreateContainerRequest { config, ..Default::default() })
             .await
             .expect("a container");
+        assert!(manager.remove_unused().await);
+        assert_eq!(runtime.calls("remove image"), ["120 remove image pulled:1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pushed_image_is_kept_although_it_was_also_pulled() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        let pushed = PushedImages::of(data_dir.path());
+        let record = include_bytes!("../../../../testing/e2e/fixtures/node-state/pushed-images.json");
+        offload::fs::create_dir_all(pushed.directory()).expect("a directory");
+        offload::fs::write(pushed.directory().join("record.json"), record).expect("a file");
+
+        let (mut manager, runtime) = manager_with(&[&pushed.ids()[0], "pulled:1"]).await;
+        manager.data_dir = data_dir.path().to_owned();
         assert!(manager.remove_unused().await);
         assert_eq!(runtime.calls("remove image"), ["120 remove image pulled:1"]);
     }

@@ -18,6 +18,7 @@ use crate::devices::DeviceManager;
 use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::eviction::EvictionCounts;
+use crate::image_archives::pushed::PushedImages;
 use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
@@ -113,7 +114,7 @@ impl Kubelet {
             session_handler: None,
             probe_counts: ProbeCounts::default(),
             imported_images: ImportedNames::default(),
-            archived_images: ArchivedImages::default(),
+            archived_images: ArchivedImages::beside(PushedImages::of(&config.data_dir)),
             evictions: EvictionCounts::default(),
             user_namespaced: UserNamespaceCounts::default(),
             cut_off_sandboxes: CutOffSandboxes::default(),

@@ -509,6 +509,7 @@ impl Kubelet {
         let images =
             Arc::new(ImageGcManager::new(&self.config, runtime, imported, events.clone(), clock.clone()));
         self.spawn(images.clone().run());
+        self.spawn(crate::image_push::cleanup::run(self.config.data_dir.clone(), self.workers.clone()));
 
         let (conditions, pressure) = watch::channel(Conditions::default());
         let manager = eviction::EvictionManager {

@@ -1,0 +1,50 @@
+//! The archive that is pushed. It is read once, and verified once for each architecture among the nodes.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result};
+use api_machinery::entropy::Entropy;
+use kubelet::image_push::{SourceArchive, SourceImages};
+use offload::fs::File;
+use small_code::spawn_blocking;
+use tokio::sync::Mutex;
+
+struct Contents {
+    archive: SourceArchive,
+    by_architecture: BTreeMap<String, Arc<SourceImages>>,
+}
+
+pub struct Source(Arc<Mutex<Contents>>);
+
+impl Source {
+    /// `-` is standard input.
+    pub async fn read(path: PathBuf) -> Result<Source> {
+        let failed = format!("cannot read {}", path.display());
+        let reading = spawn_blocking(move || -> Result<SourceArchive> {
+            let spool = std::env::temp_dir().join(format!("skiff-push-{}", Entropy::from_os().uuid()));
+            if path.as_os_str() == "-" {
+                return Ok(SourceArchive::read(&mut std::io::stdin(), &spool)?);
+            }
+            Ok(SourceArchive::read(&mut File::open(&path)?, &spool)?)
+        });
+
+        let archive = reading.await?.context(failed)?;
+        Ok(Source(Arc::new(Mutex::new(Contents { archive, by_architecture: BTreeMap::new() }))))
+    }
+
+    pub async fn images_for(&self, architecture: String) -> Result<Arc<SourceImages>> {
+        let mut contents = self.0.clone().lock_owned().await;
+        if let Some(images) = contents.by_architecture.get(&architecture) {
+            return Ok(images.clone());
+        }
+
+        let selecting = spawn_blocking(move || -> Result<Arc<SourceImages>> {
+            let images = Arc::new(contents.archive.select(&architecture)?);
+            contents.by_architecture.insert(architecture, images.clone());
+            Ok(images)
+        });
+        selecting.await?.context("cannot use the archive")
+    }
+}

@@ -27,6 +27,7 @@ declare -A tests_of_part=(
     network::control_plane_vip::the_address_stays
     network::internet::interrupted_
     node::full_node::
+    node::image_push::a_push_survives
     node::runtime_restart::the_node_stays_ready
     operations::double_mishaps::
     operations::etcd::members_of_the_etcd_die
@@ -48,6 +49,7 @@ declare -A tests_of_part=(
     network::https::
     node::applications::patroni_
     node::helm_charts::a_bootstrap_chart
+    node::image_push::the_manual
     node::tenants::one_team
     operations::damaged_files::rescue_commands_stop
     operations::damaged_files::rescue_commands_work_on_an_etcd
@@ -92,6 +94,7 @@ declare -A tests_of_part=(
     network::services::components::
     node::applications::traefik_
     node::builtin_runtime::a_node_keeps_its_runtime
+    node::image_push::images_are_pushed_to_containerd
     node::images::images_come_from_a_registry_on_containerd
     node::pods::components::
     node::registries::registries_drop_ins_and_archives_on_containerd

@@ -6,6 +6,7 @@ mod conventions;
 pub mod dra;
 mod full_node;
 mod helm_charts;
+mod image_push;
 pub mod images;
 mod node_agents;
 pub mod node_args;

@@ -42,9 +42,22 @@ impl Source {
 
         let selecting = spawn_blocking(move || -> Result<Arc<SourceImages>> {
             let images = Arc::new(contents.archive.select(&architecture)?);
+            if contents.by_architecture.is_empty() {
+                warn_of_latest(&images);
+            }
             contents.by_architecture.insert(architecture, images.clone());
             Ok(images)
         });
         selecting.await?.context("cannot use the archive")
+    }
+}
+
+fn warn_of_latest(images: &SourceImages) {
+    for name in
+        images.images.iter().flat_map(|image| &image.parts.names).filter(|name| name.ends_with(":latest"))
+    {
+        eprintln!(
+            "note: pods pull {name} from its registry, unless they have `imagePullPolicy: IfNotPresent`"
+        );
     }
 }

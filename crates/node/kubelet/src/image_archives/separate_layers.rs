@@ -207,9 +207,9 @@ fn write_archive(
     }
     for (path, text) in [
         (blob_path(&image.id()), image.config.as_str()),
-        (blob_path(&Digest::of(manifest.as_bytes())), &manifest),
+        (blob_path(&Digest::of(manifest.as_bytes())), manifest.as_str()),
         ("oci-layout".to_owned(), r#"{"imageLayoutVersion":"1.0.0"}"#),
-        ("index.json".to_owned(), &index),
+        ("index.json".to_owned(), index.as_str()),
     ] {
         append(&path, text.len() as u64, &mut text.as_bytes())?;
     }

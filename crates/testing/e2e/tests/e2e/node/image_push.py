@@ -33,10 +33,17 @@ def read_member(archive: tarfile.TarFile, name: str) -> bytes:
     return member.read()
 
 
+def blob_path(blob_digest: str) -> str:
+    return "blobs/" + blob_digest.replace(":", "/")
+
+
 def build_layer(description: str) -> bytes:
     if description == "busybox":
         with tarfile.open("out/images/busybox.tar") as archive:
-            return read_member(archive, json.loads(read_member(archive, "manifest.json"))[0]["Layers"][0])
+            listed = json.loads(read_member(archive, "index.json"))["manifests"][0]
+            manifest = json.loads(read_member(archive, blob_path(listed["digest"])))
+            layer = read_member(archive, blob_path(manifest["layers"][0]["digest"]))
+            return gzip.decompress(layer) if layer.startswith(b"\x1f\x8b") else layer
     if ":" in description:
         seed, kilobytes = description.split(":")
         return pack({seed: random.Random(seed).randbytes(int(float(kilobytes) * 1000))})
@@ -52,7 +59,7 @@ def main() -> None:
     files: dict[str, bytes] = {}
 
     def add(media_type: str, content: bytes) -> dict[str, object]:
-        files["blobs/" + digest(content).replace(":", "/")] = content
+        files[blob_path(digest(content))] = content
         return {"mediaType": f"{OCI}.{media_type}", "digest": digest(content), "size": len(content)}
 
     listed: list[dict[str, object]] = []

@@ -25,7 +25,7 @@ pub struct Link<'a> {
     /// When the first of the latest run of requests failed.
     failing_since: Cell<Option<Instant>>,
     reported_at: Cell<Instant>,
-    /// The bodies that the node has responded to.
+    /// The bodies that have reached the node.
     sent_bytes: Cell<u64>,
 }
 
@@ -48,6 +48,10 @@ impl<'a> Link<'a> {
         }
     }
 
+    pub fn count_as_sent(&self, bytes: usize) {
+        self.sent_bytes.update(|sent| sent + bytes as u64);
+    }
+
     /// The bytes that were sent since the last call.
     pub fn take_sent_bytes(&self) -> u64 {
         self.sent_bytes.take()
@@ -66,7 +70,7 @@ impl<'a> Link<'a> {
         let message = match self.client.call(&self.machine.path(operation), body).await {
             Ok(response) => {
                 self.failing_since.set(None);
-                self.sent_bytes.update(|bytes| bytes + body.len() as u64);
+                self.count_as_sent(body.len());
                 return Ok(Some(response));
             }
             Err(CallError::Unavailable(message)) => message,

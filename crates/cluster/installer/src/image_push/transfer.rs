@@ -97,6 +97,8 @@ impl Transfer<'_> {
     /// Returns early if the node has lost what it had.
     async fn send_layer(&mut self, layer: usize, mut offset: u64) -> Result<()> {
         let blob = self.images.images[self.index].parts.layers[layer].clone();
+        // The end and the body's size of a piece that got no response.
+        let mut unconfirmed = None;
         loop {
             let range = offset..blob.size.min(offset + self.piece_bytes);
             let (images, index, end) = (self.images.clone(), self.index, range.end);
@@ -111,13 +113,23 @@ impl Transfer<'_> {
                 self.link.try_call(&Operation::Write { digest: blob.digest.clone(), offset }, &body).await?;
             self.piece_bytes =
                 next_piece_bytes(self.piece_bytes, response.is_some().then(|| began.elapsed()));
-            let Some(response) = response else { continue };
+            let Some(response) = response else {
+                unconfirmed.get_or_insert((end, body.len()));
+                continue;
+            };
 
             // Another push of the same layer may be ahead.
             let received = response.as_u64().context("invalid response")?.min(blob.size);
             if received < end {
                 return Ok(());
             }
+            if let Some((unconfirmed_end, bytes)) = unconfirmed.take()
+                && received >= unconfirmed_end
+                && end < unconfirmed_end
+            {
+                self.link.count_as_sent(bytes);
+            }
+
             self.done += received - offset;
             offset = received;
             if offset == blob.size {

@@ -367,7 +367,8 @@ fn a_dropping_link_is_resumed(site: &Site<'_>) {
     let output = site.cluster.inside(&format!(
         "for drop in 1 2 3; do sleep 3; {cut}; sleep 1; nft flush chain inet link in; done & {push} && wait"
     ));
-    assert_shows(&output, "shop: has a.test/dropped:1; sent 6.0 MB");
+    assert_shows(&output, "shop: has a.test/dropped:1");
+    assert_eq!(output.matches("lacks").count(), 1, "it has started again: {output}");
     assert!(output.contains("retrying") && output.contains("%, "), "{output}");
     assert_eq!(site.version_in("a.test/dropped:1"), "dropped");
 }

@@ -207,7 +207,7 @@ pub const KINDS: &[Kind] = {
         agent(
             Rebuilt,
             ByOwner,
-            "agent/pulled-images.json agent/offline-pods/* agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
+            "agent/pulled-images.json agent/last-day/* agent/offline-pods/* agent/paused-pods/* agent/self-test.* agent/pods/*/damaged/** \
              agent/mount-points/* agent/storage-directories/* agent/node-path-volumes/* agent/volume-bases/* agent/cni/bin/* agent/pods/*/containers/** \
              agent/pods/*/host-paths/** agent/pods/*/interrupted-* agent/pods/*/volume-claims/* agent/pods/*/volume-subpaths/** agent/damaged/** \
              agent/programs/** agent/volume-work/** agent/volume-manifests/** device-plugins/** pod-resources/** .skiff-overlay-test-*/**",

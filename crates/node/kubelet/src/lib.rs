@@ -21,7 +21,7 @@
 //! 4. Pod operations: `admission`, `isolation`, `pod_setup`, `runtime_manager`, `probes`, `status_manager`, `static_pods`,
 //!    `topology_manager`, `volume_sessions`, `migrations`.
 //! 5. Node-wide loops and APIs: `pleg`, `stats`, `eviction`, `node_shutdown`, `node`, `plugin_watcher`, `pod_resources`,
-//!    `pod_bridge`, `server`, `cloud_disks`, `host_shutdown`, `node_runtime`, `image_push`.
+//!    `pod_bridge`, `server`, `cloud_disks`, `host_shutdown`, `node_runtime`, `image_push`, `last_day`.
 //! 6. `pod_workers`: the sync loop, and one worker per pod that feeds `lifecycle` and carries out its decisions.
 //! 7. `kubelet`, which constructs and starts all of these, `options`, which turns flags into a [`Config`], and
 //!    `images_command`.
@@ -60,6 +60,7 @@ pub mod images_command;
 mod isolation;
 mod keyed_lock;
 mod kubelet;
+mod last_day;
 mod lifecycle;
 mod local_path;
 pub mod log_links;

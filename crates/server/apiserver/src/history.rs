@@ -71,7 +71,15 @@ pub struct CurrentNamespace {
 }
 
 /// Tells whether a user may see a change.
-pub type ChangeFilter = Box<dyn Fn(&ObjectChange) -> bool>;
+pub type ChangeFilter = Box<dyn Fn(&ObjectChange) -> bool + Send>;
+
+/// The part of the past that a query covers.
+pub struct Extent {
+    /// The revision at which it begins; `None` if it is empty.
+    pub first_revision: Option<u64>,
+    /// Whether the user had access at the time of a change.
+    pub had_access: ChangeFilter,
+}
 
 /// Finds out at which revisions a user had the permission that a query needs.
 pub trait PastAccess: Debug + Send + Sync {
@@ -112,6 +120,9 @@ pub trait History: Debug + Send + Sync {
 
     /// The JSON response to a query. No budget covers its memory, so queries must run one at a time.
     fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>>;
+
+    /// What [`History::read`] would show, for records that are kept elsewhere. It too must run one at a time.
+    fn extent(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Extent, ApiError>>;
 
     /// Durably erases the changes of the object with this key in the store, and returns their number.
     fn forget(&self, key: String) -> BoxFuture<'_, Result<usize, ApiError>>;

@@ -10,7 +10,7 @@
 //! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `turns`, `reviews` and the plugins in
 //!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `dns_egress`, `admission_chain`.
 //! 4. The registry: `access`, `allocation`, `registry`.
-//! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `aggregation`, `non_resource`, called in order by `request`.
+//! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `last_day`, `aggregation`, `non_resource`, called in order by `request`.
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
 pub mod access;
@@ -45,6 +45,7 @@ mod handshakes;
 pub mod history;
 pub mod join;
 pub mod kubelets;
+mod last_day;
 mod lifecycle;
 pub mod limits;
 pub mod loopback;

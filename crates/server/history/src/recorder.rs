@@ -11,7 +11,7 @@ use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, partial};
 use apiserver::history::{
-    ChangeFilter, CurrentNamespace, History, HistoryQuery, HistoryScope, ObjectChange, Visibility,
+    ChangeFilter, CurrentNamespace, Extent, History, HistoryQuery, HistoryScope, ObjectChange, Visibility,
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -132,7 +132,11 @@ impl Recorder {
         }
     }
 
-    async fn query(&self, query: HistoryQuery) -> io::Result<Bytes> {
+    /// `read` is given the key, and whether all changes are in the files.
+    async fn query<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State, &DataKey, bool) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
         // It moves to the thread, which continues if the client disconnects.
         let read_guard = self.reading.clone().lock_owned().await;
         let state = self.state.clone();
@@ -141,7 +145,7 @@ impl Recorder {
 
         let read = move || {
             let _read_guard = read_guard;
-            state.read(&key, &query, is_complete)
+            read(&state, &key, is_complete)
         };
         small_code::spawn_blocking(read).await?
     }
@@ -184,9 +188,16 @@ impl History for Recorder {
     }
 
     fn read(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Bytes, ApiError>> {
-        let failed =
-            |error: io::Error| ApiError::service_unavailable(format!("failed to read the history: {error}"));
-        Box::pin(async move { self.query(query).await.map_err(failed) })
+        let read = move |state: &State, key: &DataKey, is_complete| state.read(key, &query, is_complete);
+        Box::pin(async move { self.query(read).await.map_err(read_failure) })
+    }
+
+    fn extent(&self, query: HistoryQuery) -> BoxFuture<'_, Result<Extent, ApiError>> {
+        let read = move |state: &State, key: &DataKey, _| {
+            let first_revision = state.first_visible_revision(key, &query.visibility)?;
+            Ok(Extent { first_revision, had_access: state.access_filter(key, &query)? })
+        };
+        Box::pin(async move { self.query(read).await.map_err(read_failure) })
     }
 
     fn forget(&self, key: String) -> BoxFuture<'_, Result<usize, ApiError>> {
@@ -205,6 +216,10 @@ impl History for Recorder {
         };
         Box::pin(async move { erase.await.map_err(failed) })
     }
+}
+
+fn read_failure(error: io::Error) -> ApiError {
+    ApiError::service_unavailable(format!("failed to read the history: {error}"))
 }
 
 impl State {
@@ -268,6 +283,15 @@ impl State {
         Ok(access.evaluate(&mut evidence))
     }
 
+    /// `None` if none is visible.
+    fn first_visible_revision(&self, key: &DataKey, visibility: &Visibility) -> io::Result<Option<u64>> {
+        Ok(match visibility {
+            Visibility::Everything => Some(0),
+            Visibility::SinceCreationOf(namespace) => Some(self.first_revision_of(namespace, key)?),
+            Visibility::Nothing => None,
+        })
+    }
+
     /// The earliest revision at which a namespace is proven to have existed. Only records with its UID count, so a lost or
     /// damaged record can hide changes, but never show those of an earlier namespace.
     fn first_revision_of(&self, namespace: &CurrentNamespace, key: &DataKey) -> io::Result<u64> {
@@ -296,13 +320,8 @@ impl State {
     /// One page of changes, newest first. Damaged records are skipped, and the response reports that.
     fn read(&self, key: &DataKey, query: &HistoryQuery, mut is_complete: bool) -> io::Result<Bytes> {
         let oldest = self.clock.now().as_second().saturating_sub(self.limits.max_age_seconds);
-        let hidden_until = match &query.visibility {
-            Visibility::Everything => 0,
-            Visibility::SinceCreationOf(namespace) => {
-                self.first_revision_of(namespace, key)?.saturating_sub(1)
-            }
-            Visibility::Nothing => u64::MAX,
-        };
+        let first_revision = self.first_visible_revision(key, &query.visibility)?;
+        let hidden_until = first_revision.map_or(u64::MAX, |first| first.saturating_sub(1));
         let above_revision = hidden_until.max(query.above_revision);
         // It takes a pass over all files, which a query that finds no change does not need.
         let mut access_filter = None;

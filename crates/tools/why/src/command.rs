@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::certificate::{self, Notice};
 use crate::explanation::Explanation;
 use crate::kubeconfig::{KubeconfigFlags, Session};
+use crate::last_day::Supplement;
 use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, explain_problems_and_notes};
 use crate::reach::explain_connection;
 use crate::requests::{self, Error};
@@ -142,8 +143,15 @@ async fn report_object(session: &Session, flags: &WhyFlags) -> Result<Report, Er
         Some(target) => explain_connection(client, namespace, &query, target).await,
         None => explain_object(client, namespace, &query).await,
     };
+    let has_last_day = flags.to.is_none() && outcome.as_ref().err().is_none_or(Error::is_not_found);
+    let last_day = if has_last_day { Supplement::read(client, namespace, &query).await } else { None };
     let mut explanation = match outcome {
         Err(error) if error.is_not_found() => {
+            if let Some(output) =
+                last_day.and_then(|day| day.of_deleted(matches!(flags.output, Output::Json)))
+            {
+                return Ok((output, Some(Verdict::Problems)));
+            }
             require_namespace(client, namespace).await?;
             return Err(error);
         }
@@ -152,8 +160,10 @@ async fn report_object(session: &Session, flags: &WhyFlags) -> Result<Report, Er
 
     explanation.select_cluster(&session.cluster_flags);
     let output = match flags.output {
-        Output::Json => terminal::json(&explanation.to_object(namespace)) + "\n",
-        Output::Text => explanation.to_string(),
+        Output::Json => {
+            terminal::json(&Supplement::add_to(last_day, explanation.to_object(namespace))) + "\n"
+        }
+        Output::Text => explanation.to_string() + &last_day.map_or_default(|day| day.to_text()),
     };
     Ok((output, Verdict::of(explanation.has_problem(), &explanation.unseen)))
 }

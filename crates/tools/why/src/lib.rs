@@ -20,7 +20,8 @@
 //!
 //! For notifications, [`examine`] takes one namespace at a time, and `root_causes` groups problems by their `culprit`.
 //!
-//! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way.
+//! [`history`] is the command `skiff history`, which selects a cluster and an object in the same way. Both commands
+//! add the nodes' records of the [`last_day`].
 
 #[macro_use]
 extern crate printing;
@@ -67,6 +68,7 @@ mod images;
 mod ingresses;
 mod jobs;
 mod kubeconfig;
+pub mod last_day;
 mod last_known;
 mod lasting_problems;
 mod local_volumes;

@@ -54,6 +54,23 @@ impl std::fmt::Debug for ServerTls {
     }
 }
 
+/// How much of containers' logs is kept.
+#[derive(Debug, Clone, Copy)]
+pub struct LogLimits {
+    /// `containerLogMaxSize`: the size in bytes above which a log is rotated.
+    pub max_size: u64,
+    /// `containerLogMaxFiles`: the number of files per container log, including the current one.
+    pub max_files: usize,
+    /// The disk space for the records of the last day, in bytes; 0 keeps none.
+    pub last_day_max_size: u64,
+}
+
+impl Default for LogLimits {
+    fn default() -> Self {
+        Self { max_size: 10 << 20, max_files: 5, last_day_max_size: 0 }
+    }
+}
+
 /// The kubelet's configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -77,10 +94,8 @@ pub struct Config {
     pub static_pod_path: Option<PathBuf>,
     /// `allowedUnsafeSysctls`; a trailing `*` matches any suffix.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// `containerLogMaxSize`: the size in bytes above which a log is rotated.
-    pub container_log_max_size: u64,
-    /// `containerLogMaxFiles`: the number of files per container log, including the current one.
-    pub container_log_max_files: usize,
+    /// The disk space for logs.
+    pub logs: LogLimits,
     /// The socket of an external container runtime. Without it the kubelet runs `runtime_kind`.
     pub runtime_endpoint: Option<PathBuf>,
     /// The runtime that the kubelet runs.
@@ -206,8 +221,7 @@ impl Config {
             pod_logs_dir: None,
             static_pod_path: None,
             allowed_unsafe_sysctls: Vec::new(),
-            container_log_max_size: 10 << 20,
-            container_log_max_files: 5,
+            logs: LogLimits::default(),
             runtime_endpoint: None,
             runtime_kind: RuntimeKind::Containerd,
             reported_runtime_name: None,
@@ -393,8 +407,8 @@ impl Config {
             "oomScoreAdj": self.host.oom_score_adj,
             "maxOpenFiles": self.host.max_open_files,
             "kubeletCgroups": self.host.kubelet_cgroup,
-            "containerLogMaxSize": self.container_log_max_size.to_string(),
-            "containerLogMaxFiles": self.container_log_max_files,
+            "containerLogMaxSize": self.logs.max_size.to_string(),
+            "containerLogMaxFiles": self.logs.max_files,
             "containerLogMonitorInterval": time(timing.log_monitor),
             "nodeStatusUpdateFrequency": time(timing.node_status_update),
             "nodeStatusReportFrequency": time(timing.node_status_report),

@@ -23,6 +23,7 @@ use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
+use crate::last_day::LastDay;
 use crate::local_path::{DeletedVolumes, Limits, PodPauser};
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
@@ -63,6 +64,7 @@ pub(crate) struct Kubelet {
     pub(super) port_guard: Arc<PortGuard>,
     pub evidence: PodEvidence,
     pub pauser: PodPauser,
+    pub(super) last_day: Arc<LastDay>,
     pub(super) deleted_volumes: Arc<DeletedVolumes>,
     pub(super) session_handler: Option<Arc<dyn SessionHandler>>,
     /// Has the policy `none` until it is replaced.
@@ -107,6 +109,7 @@ impl Kubelet {
 
         Self {
             deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),
+            last_day: LastDay::new(&config, context.clock.clone()),
             tracer,
             aligner: None,
             groups,
@@ -196,6 +199,7 @@ impl Kubelet {
             dra: self.dra.clone(),
             tracer: self.tracer.clone(),
             evidence: self.evidence.clone(),
+            last_day: self.last_day.clone(),
             cut_off_sandboxes: self.cut_off_sandboxes.clone(),
             topology: TopologyManager::new(self.aligner.clone(), self.cpus.clone(), self.devices.clone()),
             runtime_manager: self.runtime_manager(&node, &objects, &images, &volumes, &cgroups),

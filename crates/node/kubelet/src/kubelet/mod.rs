@@ -221,6 +221,7 @@ impl Kubelet {
             pod_cidrs,
             own_node: own_node.clone(),
             status_computed_at,
+            lease_revision: self.last_day.revision.clone(),
             written: Freshness::default(),
         };
         self.spawn(manager.run());
@@ -232,8 +233,7 @@ impl Kubelet {
         }
         let runtime_name = self.wait_for_runtime(healthy).await;
 
-        self.start_log_rotation();
-        self.start_cpu_manager();
+        self.start_container_upkeep(&hierarchy);
         self.devices.restore(runtime.as_ref()).await;
 
         let node = self.node_info(&addresses, runtime_name, &machine, &hierarchy)?;
@@ -382,10 +382,20 @@ impl Kubelet {
         observed_disks
     }
 
+    /// Starts the periodic work on running containers.
+    fn start_container_upkeep(&self, hierarchy: &Hierarchy) {
+        self.start_log_rotation();
+        self.start_cpu_manager();
+
+        let sampler =
+            crate::last_day::Sampler::new(hierarchy.clone(), self.groups.clone(), self.workers.clone());
+        self.context.tasks.spawn_boxed(self.last_day.clone().run(sampler, self.context.shutdown.clone()));
+    }
+
     fn start_log_rotation(&self) {
         let Self { context, config, runtime, workers, .. } = self;
-        let max_size = config.container_log_max_size;
-        let files = config.container_log_max_files;
+        let max_size = config.logs.max_size;
+        let files = config.logs.max_files;
         let policy = log_rotation::RotationPolicy { max_size, files };
         let interval = config.timing.log_monitor;
         self.spawn(log_rotation::run(
@@ -607,6 +617,7 @@ impl Kubelet {
             streams: server::streams::limiter(),
             stream_idle_timeout: self.config.timing.stream_idle,
             stats,
+            last_day: self.last_day.clone(),
             last_status_time,
             tracer: self.tracer.clone(),
             probe_counts: self.probe_counts.clone(),

@@ -1,5 +1,7 @@
 //! Renews the node's Lease, its heartbeat, independently of status updates.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api_client::{Api, Context};
@@ -18,12 +20,13 @@ const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
 /// Renews until it is dropped. `uid` follows the Node, and is `None` while that is deleted: a Lease that it owned would be garbage
-/// collected again and again.
+/// collected again and again. `revision` is set to that of each renewal.
 pub(super) async fn renew(
     context: Context,
     node: String,
     mut uid: watch::Receiver<Option<String>>,
     duration: Duration,
+    revision: Arc<AtomicU64>,
 ) {
     let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut backoff = RETRY;
@@ -31,18 +34,23 @@ pub(super) async fn renew(
         let Ok(Some(uid)) = uid.wait_for(Option::is_some).await.map(|uid| uid.clone()) else { return };
 
         let begun = Instant::now();
-        if let Err(error) = with_request_timeout(renew_or_create(&context, &node, &uid, seconds)).await {
-            tracing::warn!(%error, "failed to renew the node Lease; retrying");
-            backoff.wait().await;
-        } else {
-            backoff.reset();
-            // Upstream's `nodeLeaseRenewIntervalFraction` is also a quarter.
-            tokio::time::sleep_until(begun + duration / 4).await;
+        match with_request_timeout(renew_or_create(&context, &node, &uid, seconds)).await {
+            Err(error) => {
+                tracing::warn!(%error, "failed to renew the node Lease; retrying");
+                backoff.wait().await;
+            }
+            Ok(lease) => {
+                let version = lease.metadata.resource_version.and_then(|version| version.parse().ok());
+                revision.store(version.unwrap_or(0), Ordering::Relaxed);
+                backoff.reset();
+                // Upstream's `nodeLeaseRenewIntervalFraction` is also a quarter.
+                tokio::time::sleep_until(begun + duration / 4).await;
+            }
         }
     }
 }
 
-async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<()> {
+async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32) -> kube::Result<Lease> {
     let api = Api::<Lease>::namespaced(context.client.clone(), NAMESPACE);
     let now = context.clock.now();
 
@@ -52,7 +60,7 @@ async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32)
     let patch = Patch::Merge(json!({"spec": spec}));
     match api.patch(node, &PatchParams::default(), &patch).await {
         Err(kube::Error::Api(status)) if status.code == 404 => {}
-        other => return other.map(drop),
+        other => return other,
     }
 
     let owner = OwnerReference {
@@ -75,5 +83,5 @@ async fn renew_or_create(context: &Context, node: &str, uid: &str, seconds: i32)
             ..LeaseSpec::default()
         }),
     };
-    api.create(&PostParams::default(), &lease).await.map(drop)
+    api.create(&PostParams::default(), &lease).await
 }

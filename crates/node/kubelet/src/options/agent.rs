@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
+use api_machinery::quantity::Quantity;
 use clap::Args;
 
 use super::config_file::KubeletConfiguration;
@@ -15,6 +16,16 @@ pub struct KubeletArgs {
     /// Pass a flag to the kubelet, such as max-pods=200 or config=FILE; may be repeated
     #[arg(long, value_name = "NAME=VALUE", allow_hyphen_values = true)]
     pub kubelet_arg: Vec<String>,
+    /// Disk space on this node for the last day's exits, log lines and usage; 0 keeps none, and deletes them
+    #[arg(long, default_value = "32Mi", value_parser = parse_last_day_size, value_name = "SIZE")]
+    pub last_day_max_size: u64,
+}
+
+fn parse_last_day_size(text: &str) -> Result<u64> {
+    let bytes = Quantity::parse(text).ok().and_then(|size| u64::try_from(size.units()).ok());
+    bytes
+        .filter(|bytes| *bytes == 0 || (1 << 20..=1 << 28).contains(bytes))
+        .context("must be 0, or a size from 1Mi to 256Mi")
 }
 
 /// The flags that an agent's kubelet takes.
@@ -32,6 +43,7 @@ struct AgentKubeletFlags {
 impl KubeletArgs {
     /// Applies the arguments over the agent's own settings.
     pub fn apply(&self, config: &mut crate::Config) -> Result<()> {
+        config.logs.last_day_max_size = self.last_day_max_size;
         self.parse_and_apply(config).context("--kubelet-arg")
     }
 

@@ -305,8 +305,8 @@ impl KubeletConfiguration {
         override_with(&mut config.cgroup_root, &self.cgroup_root);
         override_with(&mut config.cgroup_driver, &self.cgroup_driver.map(Driver::from));
         override_with(&mut config.max_pods, &self.max_pods);
-        override_with(&mut config.container_log_max_size, &self.container_log_max_size()?);
-        override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        override_with(&mut config.logs.max_size, &self.container_log_max_size()?);
+        override_with(&mut config.logs.max_files, &self.container_log_max_files.map(usize::from));
         override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
         override_with(&mut config.taints, &self.register_with_taints);
 

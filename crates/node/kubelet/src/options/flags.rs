@@ -270,7 +270,7 @@ authentication: {anonymous: {enabled: false}, x509: {clientCAFile: /ca}}
         assert_eq!(config.static_pod_path.as_deref(), Some(std::path::Path::new("/manifests")));
 
         assert!(!config.shutdown.is_empty());
-        assert_eq!((config.container_log_max_size, config.container_log_max_files), (5 << 20, 3));
+        assert_eq!((config.logs.max_size, config.logs.max_files), (5 << 20, 3));
         given.tls_cert_file = Some("/cert".into());
         let half = given.to_config(&without_ca, None).expect_err("a certificate without a key");
         assert!(half.to_string().contains("must be set together"), "{half}");

@@ -87,8 +87,8 @@ impl SharedFlags {
             config.max_pods = config.max_pods.min(limit);
         }
 
-        override_with(&mut config.container_log_max_size, &self.container_log_max_size);
-        override_with(&mut config.container_log_max_files, &self.container_log_max_files.map(usize::from));
+        override_with(&mut config.logs.max_size, &self.container_log_max_size);
+        override_with(&mut config.logs.max_files, &self.container_log_max_files.map(usize::from));
         override_with(&mut config.allowed_unsafe_sysctls, &self.allowed_unsafe_sysctls);
         override_with(&mut config.taints, &self.register_with_taints);
         config.static_pod_path = self.pod_manifest_path.clone().or(config.static_pod_path.take());

@@ -21,7 +21,10 @@ fn configure(files: &[(&str, &str)], args: &str) -> Result<Config, String> {
         std::fs::write(path, format!("{HEAD}{text}")).expect("written");
     }
     let args = args.replace("DIR", &directory.path().to_string_lossy());
-    let args = KubeletArgs { kubelet_arg: args.split_whitespace().map(str::to_owned).collect() };
+    let args = KubeletArgs {
+        kubelet_arg: args.split_whitespace().map(str::to_owned).collect(),
+        last_day_max_size: 0,
+    };
     let mut config = Config::new("n", "/d");
     args.apply(&mut config).map(|()| config).map_err(|error| format!("{error:#}"))
 }

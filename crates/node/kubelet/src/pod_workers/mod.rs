@@ -2,6 +2,7 @@
 //! wakes when its pod or a referenced object changes, on PLEG and probe events, when an operation completes, and at
 //! deadlines. It knows no other pod; `sync_loop` starts and stops workers.
 
+mod exits;
 mod oom_kills;
 mod operations;
 mod resize;
@@ -31,6 +32,7 @@ use crate::dra::DraManager;
 use crate::events::EventRecorder;
 use crate::host_shutdown::{Hold, fail_interrupted_containers};
 use crate::images::ImageManager;
+use crate::last_day::LastDay;
 use crate::lifecycle::resize::{Grants, is_resize_in_progress};
 use crate::lifecycle::{
     Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, has_finished,
@@ -78,6 +80,7 @@ pub(crate) struct WorkerDeps {
     pub topology: TopologyManager,
     pub tracer: Option<Arc<Tracer>>,
     pub evidence: PodEvidence,
+    pub last_day: Arc<LastDay>,
     pub cut_off_sandboxes: CutOffSandboxes,
 }
 
@@ -113,6 +116,8 @@ struct PodWorker {
     has_new_volumes: bool,
     /// Containers whose BackOff event was recorded.
     reported_backoffs: BTreeSet<String>,
+    /// The IDs of the containers whose exits were recorded, and when.
+    recorded_exits: Vec<(String, Timestamp)>,
     eviction: watch::Receiver<Option<Eviction>>,
     /// The pod's rejection, if any.
     rejection: Option<Eviction>,
@@ -168,6 +173,7 @@ impl PodWorker {
             final_status: None,
             has_new_volumes: false,
             reported_backoffs: BTreeSet::new(),
+            recorded_exits: Vec::new(),
             eviction,
             rejection: None,
             device_updates,
@@ -225,6 +231,7 @@ impl PodWorker {
                 }
 
                 self.report_oom_kills(&runtime_pod);
+                self.record_failures(&runtime_pod);
 
                 // A request that timed out may have succeeded.
                 if runtime_pod.ready_sandbox().is_some() {
@@ -306,6 +313,7 @@ impl PodWorker {
                 self.timings.record_operations(false, terminating);
                 return Step::Finished;
             }
+            self.record_removals(&action, &runtime);
             self.start_action(action, &runtime, now);
         }
         self.operations.span = None;

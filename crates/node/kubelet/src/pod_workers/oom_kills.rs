@@ -8,7 +8,7 @@ use crate::lifecycle::{RuntimeContainer, RuntimePod, State};
 use crate::pod::all_containers;
 
 /// The runtime's reason for such an exit, and that of the event.
-const OOM_KILLED: &str = "OOMKilled";
+pub(super) const OOM_KILLED: &str = "OOMKilled";
 
 impl PodWorker {
     /// Call it before `observed` becomes the worker's view of the runtime.
@@ -37,7 +37,7 @@ fn is_killed(container: &&RuntimeContainer) -> bool {
 }
 
 /// Whether the pod's status has got past the time when this instance ran.
-fn was_seen_by_earlier_kubelet(pod: &Pod, killed: &RuntimeContainer) -> bool {
+pub(super) fn was_seen_by_earlier_kubelet(pod: &Pod, killed: &RuntimeContainer) -> bool {
     let Some(status) = &pod.status else { return false };
     let lists =
         [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses];

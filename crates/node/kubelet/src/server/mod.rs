@@ -4,6 +4,7 @@
 pub(crate) mod access;
 mod idle;
 mod kubelet_metrics;
+mod last_day;
 pub(crate) mod local;
 mod log_query;
 mod pages;
@@ -91,6 +92,7 @@ pub(crate) struct ServerState {
     pub streams: Arc<Semaphore>,
     pub stream_idle_timeout: Option<Duration>,
     pub stats: Arc<Stats>,
+    pub last_day: Arc<crate::last_day::LastDay>,
     /// The time of the last node status computation.
     pub last_status_time: watch::Receiver<tokio::time::Instant>,
     pub tracer: Option<Arc<Tracer>>,
@@ -300,6 +302,9 @@ async fn route_request(server: &ServerState, path: &[&str], request: Request<Inc
     }
 
     let query = request.uri().query().unwrap_or_default();
+    if path == [last_day::PATH] {
+        return last_day::serve(server, request.method(), query).await;
+    }
     let Some(page) = Page::of(path) else {
         return text_response(StatusCode::NOT_FOUND, "404 page not found");
     };

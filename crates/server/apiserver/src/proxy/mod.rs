@@ -33,7 +33,7 @@ use transport::relay::relay;
 
 pub(crate) use self::kubelet::KubeletClient;
 pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
-pub(crate) use self::log::log;
+pub(crate) use self::log::{log, query_of};
 use self::target::Target;
 use crate::admission_chain::AdmissionChain;
 use crate::body::{full, with_guard};

@@ -21,7 +21,7 @@ use crate::authz::node::NODES_GROUP;
 use crate::authz::rbac;
 use crate::call::{Call, ResourceCall};
 use crate::history::{
-    CurrentNamespace, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess,
+    CurrentNamespace, Extent, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess,
     PeerRequest, THIS_SERVER, Visibility,
 };
 use crate::storage::store_error;
@@ -125,10 +125,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     if is_one_of(&NEVER_RECORDED, call) {
         return Err(ApiError::bad_request(format!("no history is kept of {plural}")));
     }
-    if is_limited_to_the_present(&call.user) {
-        let why = "nodes, bootstrap tokens and anonymous users may not read the history";
-        return Err(ApiError::forbidden(group, plural, &call.info.name, why));
-    }
+    require_access_to_the_past(call)?;
 
     let below_revision = match call.query.get("continue").filter(|token| !token.is_empty()) {
         Some(token) => token.parse().map_err(|_| ApiError::bad_request("invalid continue token"))?,
@@ -140,13 +137,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
     };
     let scope = scope(call)?;
 
-    let whole_history = whole_history_permission(&call.info);
-    let (visibility, past_access) =
-        if registry.gate.authorize(&call.user, &whole_history).await? == Decision::Allow {
-            (visibility(registry, &call.user, &whole_history).await?, None)
-        } else {
-            (visibility(registry, &call.user, &call.info).await?, Some(past_access(registry, call)?))
-        };
+    let (visibility, past_access) = reach(registry, &call.user, &call.info).await?;
     let query = HistoryQuery {
         scope,
         above_revision,
@@ -163,6 +154,106 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
 
     let all = Box::pin(async move { peers.read(request, own.await?).await });
     registry.peer_history_turns.run(&call.user, all).await.map(Reply::json)
+}
+
+/// Refuses the identities that may read nothing of the past.
+pub fn require_access_to_the_past(call: &ResourceCall) -> Result<(), ApiError> {
+    if is_limited_to_the_present(&call.user) {
+        let (group, plural) = call.group_and_plural();
+        let why = "nodes, bootstrap tokens and anonymous users may not read the history";
+        return Err(ApiError::forbidden(group, plural, &call.info.name, why));
+    }
+    Ok(())
+}
+
+/// How far back a permission that the user has goes.
+async fn reach(
+    registry: &Registry,
+    user: &UserInfo,
+    permission: &RequestInfo,
+) -> Result<(Visibility, Option<Arc<dyn PastAccess>>), ApiError> {
+    let whole_history = whole_history_permission(permission);
+    if registry.gate.authorize(user, &whole_history).await? == Decision::Allow {
+        return Ok((visibility(registry, user, &whole_history).await?, None));
+    }
+    Ok((visibility(registry, user, permission).await?, Some(past_access(registry, user, permission)?)))
+}
+
+/// When something was recorded outside the history.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// A revision at which the object existed. It tells a namespace from an earlier one of its name.
+    pub object: u64,
+    /// A revision that the store had reached.
+    pub record: u64,
+}
+
+/// Whether a user may see what was recorded at a moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PastRead {
+    Allowed,
+    BeforeAccess,
+    /// It belongs to an earlier namespace, so not even its existence is shown.
+    OutOfScope,
+}
+
+/// For each moment, whether the user had a permission then, by the rules for the changes of the requested object.
+pub async fn evaluate_past_reads(
+    registry: &Registry,
+    call: &ResourceCall,
+    permission: &RequestInfo,
+    moments: &[Moment],
+) -> Result<Vec<PastRead>, ApiError> {
+    let (visibility, past_access) = reach(registry, &call.user, permission).await?;
+    let key = call.store_key();
+    let evaluate = |extent: Extent| {
+        let evaluate_moment = |moment: &Moment| {
+            let change = ObjectChange {
+                key: key.clone(),
+                revision: moment.record,
+                time: jiff::Timestamp::UNIX_EPOCH,
+                user: String::new(),
+                manager: String::new(),
+                before: None,
+                after: None,
+            };
+            if extent.first_revision.is_none_or(|first| moment.object < first) {
+                PastRead::OutOfScope
+            } else if (extent.had_access)(&change) {
+                PastRead::Allowed
+            } else {
+                PastRead::BeforeAccess
+            }
+        };
+        Vec::from_iter(moments.iter().map(evaluate_moment))
+    };
+
+    // The present roles and bindings usually prove it, which spares a pass over the history's files.
+    let visible = evaluate(Extent {
+        first_revision: match &visibility {
+            Visibility::Everything => Some(0),
+            Visibility::SinceCreationOf(namespace) => Some(namespace.existed_at),
+            Visibility::Nothing => None,
+        },
+        had_access: match &past_access {
+            Some(access) => access.evaluate(&mut std::iter::empty()),
+            None => Box::new(|_| true),
+        },
+    });
+    let Some(history) = &registry.history else { return Ok(visible) };
+    if visible.iter().all(|read| *read == PastRead::Allowed) {
+        return Ok(visible);
+    }
+
+    let query = HistoryQuery {
+        scope: HistoryScope::Object(key.clone()),
+        above_revision: 0,
+        visibility,
+        past_access,
+        below_revision: u64::MAX,
+        is_confidential: false,
+    };
+    Ok(evaluate(registry.history_turns.run(&call.user, history.extent(query)).await?))
 }
 
 /// Erases the changes of the object with this key in the store, and returns their number.
@@ -217,12 +308,16 @@ fn whole_history_permission(read: &RequestInfo) -> RequestInfo {
     }
 }
 
-fn past_access(registry: &Registry, call: &ResourceCall) -> Result<Arc<dyn PastAccess>, ApiError> {
+fn past_access(
+    registry: &Registry,
+    user: &UserInfo,
+    permission: &RequestInfo,
+) -> Result<Arc<dyn PastAccess>, ApiError> {
     // No other authorizer can tell what it would have decided earlier.
     if !registry.gate.follows_rbac() {
-        return Ok(Arc::new(RbacEvidence::none(&call.user, &call.info)));
+        return Ok(Arc::new(RbacEvidence::none(user, permission)));
     }
-    Ok(Arc::new(RbacEvidence::from_cache(&registry.cache, &call.user, &call.info)?))
+    Ok(Arc::new(RbacEvidence::from_cache(&registry.cache, user, permission)?))
 }
 
 fn scope(call: &ResourceCall) -> Result<HistoryScope, ApiError> {

@@ -36,7 +36,7 @@ mod validate;
 use api_machinery::resource::Storage;
 use api_machinery::status::ApiError;
 
-pub use self::changes::forget;
+pub use self::changes::{Moment, PastRead, evaluate_past_reads, forget, require_access_to_the_past};
 pub use self::context::Registry;
 pub use self::delete::delete_object;
 pub use self::delete_options::DeleteOptions;

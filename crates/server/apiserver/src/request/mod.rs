@@ -44,6 +44,7 @@ use crate::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
 use crate::history::FORGET_PATH;
 use crate::join::{self, JOIN_PATH, JoinHandler};
+use crate::last_day;
 use crate::lifecycle::Lifecycle;
 use crate::memory::{ConnectionAccount, Tenant};
 use crate::metrics::with_webhook_time;
@@ -273,8 +274,9 @@ impl RequestHandler {
             object_path.filter(|path| path.starts_with('/')).ok_or_else(ApiError::no_such_path)?;
         let object = path::parse(&call.method, object_path, &call.query)?;
         let key = route::find_store_key(&self.registry.cache.catalog(), &object)?;
-        let erased = registry::forget(&self.registry, call, key).await?;
-        encode::value_response(&serde_json::json!({"erased": erased}), negotiate::Accept::PLAIN)
+        let erased = last_day::forget(&self.registry, &self.proxy.kubelets, call, &object.info, key).await?;
+        let counts = serde_json::json!({"erased": erased.changes, "erasedOnNodes": erased.records});
+        encode::value_response(&counts, negotiate::Accept::PLAIN)
     }
 
     /// The scope of a request, and the aggregated API server that serves it, if any.
@@ -397,7 +399,9 @@ impl RequestHandler {
     }
 
     async fn read(self: &Arc<Self>, call: &ResourceCall) -> Result<Reply, ApiError> {
-        if call.resource.storage == Storage::Computed {
+        if call.query.flag(last_day::PARAMETER) {
+            Box::pin(last_day::read(&self.registry, &self.proxy.kubelets, call)).await
+        } else if call.resource.storage == Storage::Computed {
             computed::read(&self.computed, call, &|| self.new_client(call.user.clone(), true)).await
         } else if call.info.subresource == "log" {
             proxy::log(&self.registry, &self.proxy.kubelets, call).await

@@ -221,6 +221,9 @@ fn validate_history_option(resource: &Resource, call: &Call) -> Result<(), ApiEr
             "history is only supported for a get or list of a stored resource",
         ));
     }
+    if !has_history && call.query.flag(crate::last_day::PARAMETER) {
+        return Err(ApiError::bad_request("lastDay is only supported for a get of a stored resource"));
+    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@ mod applications;
 mod causes;
 mod control_plane;
 mod details;
+mod last_day;
 mod layout;
 mod logs;
 mod map;

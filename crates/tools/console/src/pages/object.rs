@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use serde_json::Value;
 use small_code::StableSort;
 
-use super::{Page, causes, details, logs, map, nodes, pod, timeline, volumes};
+use super::{Page, causes, details, last_day, logs, map, nodes, pod, timeline, volumes};
 use crate::actions::{self, Action};
 use crate::cluster::discovery::{ObjectRef, WORKLOADS};
 use crate::cluster::entry::{State, abbreviate, seconds};
@@ -14,6 +14,7 @@ use crate::view::View;
 use crate::widgets::{self, card, contained, fact};
 use crate::yaml;
 
+const LAST_DAY: &str = "Last day";
 const MAX_EVENTS: usize = 30;
 const MAX_DEPENDENTS: usize = 120;
 const MAX_VALUE_CHARACTERS: usize = 2000;
@@ -35,8 +36,10 @@ const MAX_OWNED_RESOURCES: usize = 30;
 
 pub fn tabs_of(resource_id: &str) -> &'static [&'static str] {
     match resource_id {
-        "pods" | "services" | "replicasets.apps" => &["Details", "Logs", "YAML", "Timeline"],
-        id if WORKLOADS.contains(&id) => &["Map", "Details", "Logs", "YAML", "Timeline"],
+        "pods" | "replicasets.apps" => &["Details", "Logs", "YAML", "Timeline", LAST_DAY],
+        "services" => &["Details", "Logs", "YAML", "Timeline"],
+        "nodes" | "namespaces" => &["Details", "YAML", "Timeline", LAST_DAY],
+        id if WORKLOADS.contains(&id) => &["Map", "Details", "Logs", "YAML", "Timeline", LAST_DAY],
         _ => &["Details", "YAML", "Timeline"],
     }
 }
@@ -56,11 +59,12 @@ pub fn page(view: &View<'_>, target: &ObjectRef) -> Page {
     let object = view.object(target);
     let content = match (tab, &object) {
         ("Timeline", _) => timeline::of_object(view, target),
+        (LAST_DAY, _) => last_day::tab(view, target),
         ("Logs", Err(problem)) if problem.has_code(404) => logs::of_deleted(view, target),
-        (_, Err(problem)) if problem.has_code(404) => widgets::empty(
-            &format!("This {} does not exist", resource.kind),
-            "If it was deleted, its timeline may show by whom.",
-        ),
+        (_, Err(problem)) if problem.has_code(404) => html! {
+            (widgets::empty(&format!("This {} does not exist", resource.kind), "If it was deleted, its timeline may show by whom."))
+            @if tabs.contains(&LAST_DAY) { (last_day::of_deleted(view, target)) }
+        },
         (_, Err(problem)) => widgets::unavailable(problem),
         ("Map", Ok(object)) => {
             html! { (contained(&|| map::picture(view, target, object))) (contained(&|| explanation(view, target))) }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Result, bail};
 use api_machinery::{names, terminal};
 use clap::{Args, ValueEnum};
 use serde_json::json;
@@ -12,6 +12,7 @@ use super::timeline::{self, Row};
 use super::{contents, forget, revert, text};
 use crate::diff;
 use crate::kubeconfig::{KubeconfigFlags, Session};
+use crate::last_day::{self, Detail, LastDay};
 use crate::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::ObjectQuery;
 use crate::requests::Error;
@@ -49,7 +50,7 @@ pub struct HistoryCommand {
     /// Send the revert through admission and show its changes, but store nothing
     #[arg(long, requires = "revert")]
     dry_run: bool,
-    /// Erase all recorded changes of the object from the servers' disks; for administrators
+    /// Erase all recorded changes of the object from the servers' disks, and its last day from the nodes'; for administrators
     #[arg(long, conflicts_with_all = ["revision", "revert", "limit", "output", "contents", "show_secrets", "dry_run", "force", "change"])]
     forget: bool,
     /// Show the values of Secrets and other encrypted resources
@@ -121,12 +122,12 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
     let limit = if flags.limit == 0 { usize::MAX } else { flags.limit };
     let current = target.current(&target.path()).await?;
     let changes = target.changes(&|entries| entries.len() >= limit).await?;
+    let day = read_last_day(target).await;
     let state = if changes.hides_changes { "visible to you" } else { "recorded" };
-    ensure!(
-        current.is_some() || !changes.entries.is_empty(),
-        "{} not found, and no change of it is {state}",
-        target.label()
-    );
+    if current.is_none() && changes.entries.is_empty() && day.as_ref().is_none_or(LastDay::is_empty) {
+        day.iter().flat_map(LastDay::caveats).for_each(|caveat| eprintln!("Note: {}", caveat.line()));
+        bail!("{} not found, and no change of it is {state}", target.label());
+    }
 
     let (older, entries) = changes.entries.split_at(changes.entries.len().saturating_sub(limit));
     let rows = timeline::rows(entries, current.as_ref(), changes.is_confidential && !flags.show_secrets);
@@ -136,10 +137,17 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
 
     if let Output::Json = flags.output {
         let items: Vec<_> = rows.iter().map(Row::to_value).collect();
-        return Ok(terminal::json(&json!({"items": items})) + "\n");
+        let mut document = json!({"items": items});
+        if let Some(day) = day {
+            document["lastDay"] = day.document;
+        }
+        return Ok(terminal::json(&document) + "\n");
     }
+
+    let detail = if target.resource.kind == "Pod" { Detail::Everything } else { Detail::Exits };
+    let records = day.map_or_default(|day| last_day::format(&day, detail));
     let Some(first) = entries.first() else {
-        return Ok(format!("No change of {} is {state}.\n", target.label()));
+        return Ok(format!("No change of {} is {state}.\n{records}", target.label()));
     };
 
     let mut output = format!("{:9} {:20}  CHANGE OF {}\n", "REVISION", "TIME", target.label());
@@ -150,5 +158,15 @@ async fn list(target: &Target, flags: &HistoryCommand) -> Result<String> {
     if rows.iter().any(|row| row.fields.iter().any(|field| field.is_hidden)) {
         output.push_str("Values are hidden; --show-secrets shows them.\n");
     }
-    Ok(output)
+    Ok(output + &records)
+}
+
+/// The changes are shown even if this fails.
+async fn read_last_day(target: &Target) -> Option<LastDay> {
+    let path = target.path();
+    let day = last_day::read(&target.client, &path).await.inspect_err(last_day::warn_of_failure).ok()?;
+    if day.is_none() && last_day::has_records(&path) {
+        eprintln!("Note: the exits and the usage of the last day need a server of Skiff 0.6 or later.");
+    }
+    day
 }

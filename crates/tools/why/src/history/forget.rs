@@ -15,6 +15,7 @@ This does not reach:
   - the object's current value, if it exists, which its next change records again
   - copies in other objects, such as ReplicaSets, pods and Helm's records of releases
   - the disk of a server that has been off for longer than it keeps its history
+  - the logs of pods that still exist, which are recorded when those are deleted
   - the store's own earlier revisions, until it is compacted
   - snapshots, backups, audit logs, and a history that a restore has set aside
 Replace a password or key that has leaked.
@@ -38,6 +39,9 @@ pub async fn run(target: &Target) -> Result<()> {
         print(&format!("The history has no change of {label}.\n"))?;
     } else {
         print(&format!("Changes of {label} erased from the history: {erased}.\n"))?;
+    }
+    if let Some(records @ 1..) = response["erasedOnNodes"].as_u64() {
+        print(&format!("Records of its last day erased from the nodes: {records}.\n"))?;
     }
     print(REMAINING_COPIES)
 }

@@ -12,6 +12,7 @@ pub mod failures;
 mod full_volumes;
 mod greed;
 pub mod kills;
+mod last_day;
 pub mod longevity;
 pub mod managed_etcd;
 pub mod mishaps;

@@ -140,6 +140,21 @@ test('a pod has plots, and a log that is followed and searched as text', async (
   await see(page, '#log', 'first run');
 });
 
+test('a deleted pod keeps its exit and its last lines, as text', async () => {
+  kubectl(`run gone --image=${GOOD_IMAGE} --restart=Never --overrides='{"spec":{"nodeName":"node-1"}}' -- sh -c 'echo "<img id=injected src=x>"; exit 3'`);
+  kubectl('wait --for=jsonpath={.status.phase}=Failed pod/gone --timeout=120s');
+  kubectl('delete pod gone');
+  await visit(page, '/resources/pods/shop/gone');
+  await see(page, '#last-day', /deleted.*failed with code 3.*<img id=injected src=x>/);
+  assert.equal(await page.locator('#injected').count(), 0);
+  await assertAccessible(page);
+
+  await visit(page, ORDERS);
+  await page.click('.tabs a:text("Last day")');
+  await page.locator('#last-day:has(polyline)', { hasText: 'Memory' }).waitFor({ timeout: 150_000 });
+  await assertAccessible(page);
+});
+
 test("a custom kind is reached by keyboard, and has the server's columns", async () => {
   await visit(page, '/?ns=shop');
   await page.keyboard.type('gr');

@@ -1,0 +1,236 @@
+//! The node's records of the last day: the exits and last log lines of containers, and the CPU and memory of its pods and itself.
+//!
+//! They stay on the node, so that they cost the store nothing and are also made while no server can be reached. A pod worker only
+//! opens a log and queues it. Samples are collected in memory, and written every ten minutes. See ADR 54.
+
+mod log_tail;
+mod record;
+mod report;
+mod sampler;
+mod segments;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use api_machinery::clock::Clock;
+use offload::fs::File;
+use offload::{IoMutex, Mutex};
+use tokio::sync::Notify;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use self::record::Usage;
+pub(crate) use self::record::{Exit, Selector, Subject};
+use self::report::Report;
+pub(crate) use self::sampler::Sampler;
+use self::segments::{Kind, Segments};
+use crate::config::Config;
+
+const ROUNDS_PER_WRITE: u64 = 10;
+/// Each holds a file open. Further exits are dropped while the disk does not respond.
+const MAX_QUEUED_EXITS: usize = 512;
+
+pub(crate) struct LastDay {
+    directory: PathBuf,
+    max_bytes: u64,
+    /// Logs are not kept where they may not be served.
+    keeps_logs: bool,
+    clock: Clock,
+    /// The revision of the last renewal of the node's Lease, which is a few seconds old.
+    pub revision: Arc<AtomicU64>,
+    queue: Mutex<Vec<(Exit, Option<File>)>>,
+    queued: Notify,
+    /// `None` until it is first used.
+    journal: IoMutex<Option<Journal>>,
+}
+
+struct Journal {
+    segments: Segments,
+    /// By the pod's UID.
+    unwritten: BTreeMap<String, Usage>,
+}
+
+impl LastDay {
+    pub fn new(config: &Config, clock: Clock) -> Arc<LastDay> {
+        Arc::new(LastDay {
+            directory: config.paths().agent_dir().join("last-day"),
+            max_bytes: config.logs.last_day_max_size,
+            keeps_logs: config.endpoints.debugging,
+            clock,
+            revision: Arc::default(),
+            queue: Mutex::default(),
+            queued: Notify::new(),
+            journal: IoMutex::new(None),
+        })
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.max_bytes > 0
+    }
+
+    fn now(&self) -> i64 {
+        self.clock.now().as_second()
+    }
+
+    /// Queues an exit. The log may be removed as soon as this returns.
+    pub fn record_exit(&self, mut exit: Exit, log: &Path) {
+        exit.recorded = self.now();
+        exit.revision = self.revision.load(Ordering::Relaxed).max(exit.pod.revision);
+
+        let mut file = None;
+        if self.keeps_logs {
+            match File::open(log) {
+                Ok(opened) => file = Some(opened),
+                Err(error) => tracing::debug!(%error, log = %log.display(), "failed to open a container log"),
+            }
+        }
+
+        let mut queue = self.queue.lock();
+        if queue.len() >= MAX_QUEUED_EXITS {
+            drop(queue);
+            return tracing::warn!(
+                pod = exit.pod.name,
+                "an exit is not recorded, because the disk is too slow"
+            );
+        }
+        queue.push((exit, file));
+        self.queued.notify_one();
+    }
+
+    /// Samples and writes until `shutdown`, and then writes the rest.
+    pub async fn run(self: Arc<Self>, sampler: Sampler, shutdown: CancellationToken) {
+        if !self.is_enabled() {
+            return self.write(Box::new(|journal, now| journal.segments.prune(now))).await;
+        }
+
+        let sampler = Arc::new(IoMutex::new(sampler));
+        let mut ticks = tokio::time::interval(sampler::INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut round = 0_u64;
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return self.write(Box::new(Journal::write_samples)).await,
+                () = self.queued.notified() => self.write(Box::new(|_, _| Ok(()))).await,
+                _ = ticks.tick() => {
+                    self.sample(sampler.clone(), round.is_multiple_of(ROUNDS_PER_WRITE)).await;
+                    round += 1;
+                }
+            }
+        }
+    }
+
+    async fn sample(self: &Arc<Self>, sampler: Arc<IoMutex<Sampler>>, writes: bool) {
+        let (time, revision) = (self.clock.now(), self.revision.load(Ordering::Relaxed));
+        let work = move |journal: &mut Journal, now| {
+            let sampled = sampler.lock().sample(time, revision).map(|found| journal.add_samples(found));
+            if writes { sampled.and(journal.write_samples(now)) } else { sampled }
+        };
+        self.write(Box::new(work)).await;
+    }
+
+    async fn write(self: &Arc<Self>, work: Work<()>) {
+        if let Err(error) = self.with_journal(work).await {
+            tracing::warn!(%error, directory = %self.directory.display(), "failed to keep the records of the last day");
+        }
+    }
+
+    pub async fn read(self: &Arc<Self>, selector: Selector) -> io::Result<Report> {
+        let keeps_logs = self.keeps_logs;
+        let work = move |journal: &mut Journal, now| {
+            let unwritten =
+                journal.unwritten.values().filter(|usage| usage.pod.namespace == selector.namespace);
+            let mut report = Report::read(&journal.segments, unwritten.cloned().collect(), &selector, now)?;
+            if !keeps_logs {
+                report.exits.iter_mut().for_each(|exit| exit.log = None);
+            }
+            Ok(report)
+        };
+        self.with_journal(Box::new(work)).await
+    }
+
+    /// Durably erases an object's records, and returns their number.
+    pub async fn forget(self: &Arc<Self>, selector: Selector) -> io::Result<usize> {
+        self.with_journal(Box::new(move |journal, _| journal.erase(&selector))).await
+    }
+
+    /// Runs `work` on a thread, after the queued exits are written.
+    async fn with_journal<T: Send + 'static>(self: &Arc<Self>, work: Work<T>) -> io::Result<T> {
+        let records = self.clone();
+        let blocking = move || {
+            let mut guard = records.journal.lock();
+            let queued = std::mem::take(&mut *records.queue.lock());
+            let journal = match &mut *guard {
+                Some(journal) => journal,
+                unopened => {
+                    let segments = Segments::open(records.directory.clone(), records.max_bytes)?;
+                    unopened.insert(Journal { segments, unwritten: BTreeMap::new() })
+                }
+            };
+
+            let now = records.now();
+            for (exit, log) in queued {
+                // A full disk must not keep anybody from reading or erasing.
+                if let Err(error) = journal.write_exit(exit, log, now) {
+                    tracing::warn!(%error, directory = %records.directory.display(), "failed to record the exit of a container");
+                }
+            }
+            work(journal, now)
+        };
+        small_code::spawn_blocking(blocking).await?
+    }
+}
+
+/// It is given the time.
+type Work<T> = Box<dyn FnOnce(&mut Journal, i64) -> io::Result<T> + Send>;
+
+impl Journal {
+    fn write_exit(&mut self, mut exit: Exit, log: Option<File>, now: i64) -> io::Result<()> {
+        match log.as_ref().map(log_tail::read).transpose() {
+            Ok(lines) => exit.log = lines,
+            Err(error) => tracing::warn!(%error, pod = exit.pod.name, "failed to read a container log"),
+        }
+        let kind = if exit.failed { Kind::Failures } else { Kind::OtherExits };
+        self.segments.append(&exit.pod.namespace, kind, &exit, now)?;
+
+        // What has led to an exit must be as safe as the exit.
+        match self.unwritten.remove(&exit.pod.uid) {
+            Some(usage) => self.segments.append(&usage.pod.namespace, Kind::Usage, &usage, now),
+            None => Ok(()),
+        }
+    }
+
+    fn add_samples(&mut self, found: Vec<Usage>) {
+        for mut usage in found {
+            if let Some(earlier) = self.unwritten.remove(&usage.pod.uid) {
+                usage.samples = [earlier.samples, usage.samples].concat();
+            }
+            self.unwritten.insert(usage.pod.uid.clone(), usage);
+        }
+    }
+
+    /// Samples that cannot be written are dropped, so that they take no more memory.
+    fn write_samples(&mut self, now: i64) -> io::Result<()> {
+        let mut outcome = self.segments.prune(now);
+        for usage in std::mem::take(&mut self.unwritten).into_values() {
+            outcome = outcome.and(self.segments.append(&usage.pod.namespace, Kind::Usage, &usage, now));
+        }
+        outcome
+    }
+
+    fn erase(&mut self, selector: &Selector) -> io::Result<usize> {
+        let namespace = &selector.namespace;
+        let is_selected = |usage: &Usage| usage.pod.namespace == *namespace && selector.matches(&usage.pod);
+        let mut count = self.unwritten.extract_if(.., |_, usage| is_selected(usage)).count();
+
+        count += self.segments.erase(namespace, Kind::Usage, &is_selected)?;
+        for kind in [Kind::Failures, Kind::OtherExits] {
+            count += self.segments.erase(namespace, kind, &|exit: &Exit| selector.matches(&exit.pod))?;
+        }
+        Ok(count)
+    }
+}

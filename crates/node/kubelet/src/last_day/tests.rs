@@ -1,0 +1,210 @@
+//! The records through restarts, damage, limits and erasure.
+
+use std::time::Duration;
+
+use host::cgroup::{Driver, Hierarchy};
+use jiff::Timestamp;
+use serde_json::json;
+
+use super::record::Sample;
+use super::*;
+use crate::podspec::PodCgroupNames;
+use crate::worker_registry::WorkerRegistry;
+
+const START: i64 = 1_800_000_000;
+const HOUR: i64 = 3600;
+
+/// A kubelet that starts so many seconds after `START`.
+fn start(root: &Path, max_bytes: u64, seconds: i64) -> Arc<LastDay> {
+    let mut config = Config::new("n", root);
+    config.logs.last_day_max_size = max_bytes;
+    LastDay::new(&config, Clock::simulated(Timestamp::from_second(START + seconds).unwrap()))
+}
+
+fn subject(namespace: &str, name: &str) -> Subject {
+    let owners = vec!["Job/import".to_owned()];
+    Subject { namespace: namespace.into(), name: name.into(), uid: name.into(), owners, ..Subject::default() }
+}
+
+/// Records an exit whose log is removed at once.
+fn record(records: &LastDay, root: &Path, exit: Exit, lines: &str) {
+    let log = root.join("0.log");
+    let records_of_log = lines.lines().map(|line| format!("2027-01-15T08:00:00Z stdout F {line}\n"));
+    std::fs::write(&log, String::from_iter(records_of_log)).unwrap();
+    records.record_exit(exit, &log);
+    std::fs::remove_file(log).unwrap();
+}
+
+fn failure(namespace: &str, pod: &str, id: usize) -> Exit {
+    Exit { pod: subject(namespace, pod), id: format!("{pod}-{id}"), code: 1, failed: true, ..Exit::default() }
+}
+
+fn select(namespace: &str, kind: &str, name: &str) -> Selector {
+    Selector { namespace: namespace.into(), kind: kind.into(), name: name.into() }
+}
+
+async fn ids(records: &Arc<LastDay>, namespace: &str, kind: &str, name: &str) -> Vec<String> {
+    let report = records.read(select(namespace, kind, name)).await.unwrap();
+    report.exits.into_iter().map(|exit| exit.id).collect()
+}
+
+fn files(root: &Path) -> Vec<PathBuf> {
+    crate::files::list(&root.join("agent/last-day")).unwrap()
+}
+
+fn contents(root: &Path) -> String {
+    files(root).iter().map(|path| std::fs::read_to_string(path).unwrap()).collect()
+}
+
+fn sampler(root: &Path) -> Sampler {
+    let groups = PodCgroupNames::new("/k", Driver::Cgroupfs);
+    Sampler::new(Hierarchy::V2(root.to_owned()), groups, WorkerRegistry::default())
+}
+
+#[tokio::test]
+async fn records_survive_a_torn_write_and_expire_after_a_day() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    record(&records, root, failure("shop", "a", 1), "first\nlast");
+    assert_eq!(ids(&records, "shop", "Job", "import").await, ["a-1"]);
+    let [file] = &files(root)[..] else { panic!("one file") };
+    let intact = contents(root);
+    std::fs::write(file, format!("{intact}{}", &intact[..intact.len() / 2])).unwrap();
+
+    let records = start(root, 1 << 20, 60);
+    record(&records, root, failure("shop", "a", 2), "");
+    let report = records.read(select("shop", "Pod", "a")).await.unwrap();
+    let logs = Vec::from_iter(report.exits.iter().map(|exit| exit.log.as_deref()));
+    assert_eq!((logs, report.damaged), (vec![Some(""), Some("first\nlast\n")], true));
+    assert!(ids(&records, "other", "Pod", "a").await.is_empty());
+    assert!(ids(&records, "shop", "Deployment", "import").await.is_empty());
+
+    assert_eq!(ids(&start(root, 1 << 20, 24 * HOUR + 30), "shop", "Pod", "a").await, ["a-2"]);
+    start(root, 1 << 20, 25 * HOUR + 30).write(Box::new(Journal::write_samples)).await;
+    assert!(files(root).is_empty());
+}
+
+#[tokio::test]
+async fn a_noisy_namespace_pushes_out_only_its_own_routine_exits() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    record(&records, root, failure("quiet", "a", 0), "kept");
+    record(&records, root, failure("noisy", "b", 0), "kept");
+    let noise = format!("{}\n", "x".repeat(200)).repeat(100);
+    for id in 0..400 {
+        record(&records, root, Exit { failed: false, code: 0, ..failure("noisy", "c", id) }, &noise);
+    }
+
+    assert_eq!(ids(&records, "quiet", "Pod", "a").await, ["a-0"]);
+    let newest = ["b-0", "c-399", "c-398", "c-397", "c-396", "c-395"];
+    assert_eq!(ids(&records, "noisy", "Namespace", "noisy").await, newest);
+    assert!((800 << 10..=1 << 20).contains(&contents(root).len()));
+
+    start(root, 0, 0).run(sampler(root), CancellationToken::new()).await;
+    assert!(files(root).is_empty(), "the size 0 deletes them");
+}
+
+#[tokio::test]
+async fn a_crash_loop_does_not_hide_its_first_failure_nor_a_huge_line_the_others() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    let log = format!("before\n{}\nafter", "é".repeat(50_000));
+    record(&records, root, Exit { code: 137, ..failure("shop", "a", 0) }, &log);
+    for id in 1..100 {
+        record(&records, root, failure("shop", "a", id), &"line\n".repeat(1000));
+    }
+
+    let report = records.read(select("shop", "Pod", "a")).await.unwrap();
+    assert_eq!((report.exits.len(), report.truncated), (6, true));
+    assert_eq!(report.exits[0].log, Some("line\n".repeat(50)));
+    assert_eq!(report.exits[5].log, Some(format!("before\n{}...\nafter\n", "é".repeat(500))));
+}
+
+#[tokio::test]
+async fn forgetting_reaches_files_queued_exits_and_unwritten_samples() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    record(&records, root, failure("shop", "a", 0), "hunter2");
+    record(&records, root, failure("shop", "ab", 0), "harmless");
+    let usage = Usage { pod: subject("shop", "a"), memory_limit: 0, samples: vec![Sample(START, 1, 2, 3)] };
+    let add = move |journal: &mut Journal, _| {
+        journal.add_samples(vec![usage]);
+        Ok(())
+    };
+    records.write(Box::new(add)).await;
+    assert_eq!(records.read(select("shop", "Pod", "a")).await.unwrap().usage.len(), 1);
+    record(
+        &records,
+        root,
+        Exit { pod: Subject { uid: "new".into(), ..subject("shop", "a") }, ..Exit::default() },
+        "hunter2",
+    );
+
+    assert_eq!(records.forget(select("shop", "Pod", "a")).await.unwrap(), 3);
+    let report = records.read(select("shop", "Pod", "a")).await.unwrap();
+    assert!(report.exits.is_empty() && report.usage.is_empty() && !report.damaged);
+    assert!(!contents(root).contains("hunter2"));
+    assert_eq!(ids(&records, "shop", "Job", "import").await, ["ab-0"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn samples_are_written_every_ten_minutes_and_at_shutdown() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let set_cpu_seconds =
+        |seconds: u64| std::fs::write(root.join("cpu.stat"), format!("usage_usec {seconds}000000\n"));
+    set_cpu_seconds(100).unwrap();
+    let records = start(root, 1 << 20, 0);
+    records.revision.store(7, Ordering::Relaxed);
+
+    let shutdown = CancellationToken::new();
+    let steps = async {
+        tokio::time::sleep(Duration::from_secs(30)).await;
+        set_cpu_seconds(130).unwrap();
+        tokio::time::sleep(Duration::from_mins(9)).await;
+        assert!(files(root).is_empty());
+        tokio::time::sleep(Duration::from_mins(3)).await;
+        assert_eq!(contents(root).trim().lines().count(), 1);
+        shutdown.cancel();
+    };
+    tokio::join!(records.clone().run(sampler(root), shutdown.clone()), steps);
+
+    let report = start(root, 1 << 20, HOUR).read(select("", "Node", "n")).await.unwrap();
+    let samples = &report.usage[0].samples;
+    assert_eq!(samples.len(), 12);
+    assert!(matches!(samples[..2], [Sample(_, 7, 500, 1..), Sample(_, 7, 0, 1..)]), "{samples:?}");
+}
+
+#[test]
+fn workloads_are_derived_from_the_names_of_owners() {
+    let owners = |kind: &str, name: &str| {
+        let owner = json!({"apiVersion": "v1", "kind": kind, "name": name, "uid": "u", "controller": true});
+        let pod = json!({"metadata": {"labels": {"pod-template-hash": "5d4f"}, "ownerReferences": [owner]}});
+        Subject::of(&serde_json::from_value(pod).unwrap()).owners
+    };
+    assert_eq!(owners("ReplicaSet", "web-5d4f"), ["ReplicaSet/web-5d4f", "Deployment/web"]);
+    assert_eq!(owners("ReplicaSet", "web-other"), ["ReplicaSet/web-other"]);
+    assert_eq!(owners("Job", "import-30000000"), ["Job/import-30000000", "CronJob/import"]);
+    assert_eq!(owners("Job", "import-2"), ["Job/import-2"]);
+}
+
+#[tokio::test]
+async fn format_1_is_read() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("agent/last-day");
+    std::fs::create_dir_all(&directory).unwrap();
+    let fixtures =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testing/e2e/fixtures/node-state/last-day");
+    for file in crate::files::list(&fixtures).unwrap() {
+        std::fs::copy(&file, directory.join(file.file_name().unwrap())).unwrap();
+    }
+
+    let report = start(root.path(), 1 << 20, HOUR).read(select("shop", "Job", "import")).await.unwrap();
+    assert_eq!((report.exits[0].code, report.exits[0].log.as_deref()), (137, Some("row 7\n")));
+    assert_eq!(report.usage[0].samples, [Sample(START, 40, 250, 20_000)]);
+    assert!(!report.damaged);
+}

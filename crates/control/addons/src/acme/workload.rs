@@ -1,6 +1,7 @@
 //! What ACME changes in Traefik's manifest. Pure.
 
 use anyhow::{Context as _, Result, ensure};
+use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::{Config, FILE, SECRET, SECRET_KEY, VOLUME};
@@ -34,6 +35,12 @@ fn add_to_pod(config: &Config, pod: &mut Value) {
     let mount = json!({"name": VOLUME, "mountPath": "/acme"});
     let traefik = &mut pod["containers"][0];
     push(&mut traefik["volumeMounts"], mount.clone());
+
+    // A CA that cannot be reached for a renewal is not logged as an error.
+    let is_level = |flag: &Value| flag.str_or_empty().to_lowercase().starts_with("--log.level");
+    if !traefik.array_field("args").iter().any(is_level) {
+        push(&mut traefik["args"], "--log.level=INFO".into());
+    }
 
     let resolver = format!("--certificatesresolvers.{}.acme", config.resolver());
     for flag in [

@@ -18,12 +18,12 @@ spec:
     volumes: [{name: pebble, mountPath: /ca, type: configMap}]
 "#;
 
-/// Its certificates last eight minutes, so Traefik renews them at each start, and they are overdue after four.
+/// Its certificates last six minutes, so Traefik renews them at each start, and they are overdue after three.
 fn start_pebble(network: &Cluster) {
     let state = network.state().display();
     let config = serde_json::json!({"pebble": {
         "listenAddress": ":14000", "certificate": format!("{state}/pebble.crt"), "privateKey": format!("{state}/pebble.key"),
-        "httpPort": 80, "tlsPort": 443, "certificateValidityPeriod": 480,
+        "httpPort": 80, "tlsPort": 443, "certificateValidityPeriod": 360,
     }});
     std::fs::write(network.state().join("pebble.json"), config.to_string()).expect("written");
     network.inside(&format!(

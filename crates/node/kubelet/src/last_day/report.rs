@@ -11,6 +11,8 @@ use super::segments::{Kind, RETENTION_SECONDS, Segments};
 const MAX_EXITS: usize = 30;
 /// A crash loop must not hide the different failure that has started it.
 const MAX_SIMILAR_EXITS: usize = 5;
+/// The end of a longer run is not like the quick failures that may follow it.
+const SHORT_RUN_SECONDS: i64 = 120;
 const MAX_SERIES: usize = 5;
 /// A day has fewer, unless the clock has stepped back.
 const MAX_SAMPLES: usize = 1500;
@@ -100,7 +102,9 @@ fn is_similar(one: &Exit, other: &Exit) -> bool {
         pod.owners.last().unwrap_or(&pod.name)
     }
 
+    let is_short = |exit: &Exit| exit.finished - exit.started < SHORT_RUN_SECONDS;
     one.container == other.container
+        && is_short(one) == is_short(other)
         && one.code == other.code
         && one.reason == other.reason
         && workload(&one.pod) == workload(&other.pod)

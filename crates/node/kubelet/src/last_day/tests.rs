@@ -112,7 +112,7 @@ async fn a_crash_loop_does_not_hide_its_first_failure_nor_a_huge_line_the_others
     let root = root.path();
     let records = start(root, 1 << 20, 0);
     let log = format!("before\n{}\nafter", "é".repeat(50_000));
-    record(&records, root, Exit { code: 137, ..failure("shop", "a", 0) }, &log);
+    record(&records, root, Exit { finished: HOUR, ..failure("shop", "a", 0) }, &log);
     for id in 1..100 {
         record(&records, root, failure("shop", "a", id), &"line\n".repeat(1000));
     }

@@ -8,6 +8,8 @@ use crate::snapshot::{format_bytes, format_seconds};
 use crate::text::{Quoted, Text};
 
 const MAX_NAMED_NODES: usize = 5;
+/// The end of a longer run is not like the quick failures that may follow it.
+const SHORT_RUN_SECONDS: i64 = 120;
 
 /// The records of one object.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -254,7 +256,11 @@ impl Exit {
     }
 
     pub(super) fn is_similar(&self, other: &Exit) -> bool {
-        self.container == other.container && self.code == other.code && self.reason == other.reason
+        let is_short = |exit: &Exit| exit.finished.saturating_sub(exit.started) < SHORT_RUN_SECONDS;
+        self.container == other.container
+            && is_short(self) == is_short(other)
+            && self.code == other.code
+            && self.reason == other.reason
     }
 }
 

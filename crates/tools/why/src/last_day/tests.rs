@@ -47,6 +47,19 @@ fn a_leak_is_told_with_its_start_and_plotted() {
 }
 
 #[test]
+fn the_kills_that_follow_at_once_do_not_hide_the_leak() {
+    let mut day = day(|minute| 100 + minute, "");
+    let first = day["exits"][0].clone();
+    let mut next = first.clone();
+    next["started"] = (KILL + 1).into();
+    next["finished"] = (KILL + 2).into();
+    day["exits"] = json!([next, next, first]);
+
+    let text = print(&day, Detail::Failures);
+    assert!(text.matches("killed for memory").count() == 2 && text.contains("after growing"), "{text}");
+}
+
+#[test]
 fn only_a_steady_rise_is_called_growth() {
     let grows =
         |mebibytes: fn(i64) -> i64| print(&day(mebibytes, ""), Detail::Failures).contains("after growing");

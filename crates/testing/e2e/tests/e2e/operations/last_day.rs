@@ -88,7 +88,10 @@ fn run_job_out_of_memory(server: &Host<'_>) {
               containers: [{{name: main, {POD}, command: [sh, -c, '{script}'], resources: {{limits: {{memory: 32Mi}}}}}}]}}}}}}}}"
         ),
     );
-    server.wait_for("skiff why -n shop $(skiff kubectl -n shop get pods -l job-name -o name)", "Memory…of 32Mi");
+    server.wait_for(
+        "skiff why -n shop $(skiff kubectl -n shop get pods -l job-name -o name)",
+        "Memory…of 32Mi",
+    );
     server.run("skiff kubectl -n shop exec job/import -- touch /dev/shm/go");
     server.wait_for("skiff kubectl -n shop get job import", "Failed");
     server.run("skiff kubectl -n shop delete job import --cascade=foreground");

@@ -1,7 +1,7 @@
 //! `skiff server`: the control plane in one process, and an agent in another.
 
 use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -55,10 +55,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     let Some(mut ha) = ha.await? else { return Ok(()) };
     let (plan, addons, snapshots, volumes) = configure_for_cluster(&mut flags, &mut ha).await?;
 
-    preflight::at_start(&flags.setup()?).await?;
-    if !flags.disable_agent {
-        flags.node.registries.check(&plan.data_dir, flags.node.container_runtime_endpoint.is_some()).await?;
-    }
+    check_machine(&flags).await?;
 
     // Bound first, so that a port conflict is reported at once.
     let listener = transport::reservation::bind(plan.listen)
@@ -106,13 +103,7 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     components.spawn_boxed(renewal);
 
     components.spawn_boxed(migrations::run(context.clone(), volumes.is_some(), flags.node.clone()));
-    if let Some(config) = addons.acme.clone() {
-        let kubeconfig = plan.data_dir.join(ADMIN_KUBECONFIG);
-        let run = move |context| addons::acme::run(context, config.clone(), kubeconfig.clone());
-        let context = context_of(&server, &context, "system:skiff:acme");
-        components.spawn_boxed(run_in_server(context, addons::acme::NAME, datastore.is_shared(), run));
-    }
-    start_addons(&server, addons, &context, datastore.is_shared(), &mut components);
+    start_addons(&server, addons, &plan.data_dir, &context, datastore.is_shared(), &mut components);
     if !flags.packaged.is_disabled(runtime_classes::NAME) {
         components.spawn_boxed(runtime_classes::run(context.clone()));
     }
@@ -135,6 +126,15 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
     server.stop().await;
     datastore.close().await?;
     outcome
+}
+
+async fn check_machine(flags: &ServerFlags) -> Result<()> {
+    let node = &flags.node;
+    preflight::at_start(&flags.setup()?).await?;
+    if !flags.disable_agent {
+        node.registries.check(&node.data_dir, node.container_runtime_endpoint.is_some()).await?;
+    }
+    Ok(())
 }
 
 /// Configures a start. It first adds the cluster's settings to the flags, or the pod network of a new cluster.
@@ -181,14 +181,21 @@ fn start_local_storage(
     components.spawn_boxed(run_in_server(context, volume_data::controller::NAME, leader_elect, run));
 }
 
-/// Every server applies its own manifests directory, and one of them runs the Helm controller.
+/// Every server applies its own manifests directory, and one of them runs the Helm and ACME controllers.
 fn start_addons(
     server: &Arc<ApiServer>,
     config: addons::Config,
+    data_dir: &Path,
     context: &Context,
     leader_elect: bool,
     components: &mut JoinSet<Result<()>>,
 ) {
+    if let Some(acme) = config.acme.clone() {
+        let kubeconfig = data_dir.join(ADMIN_KUBECONFIG);
+        let run = move |context| addons::acme::run(context, acme.clone(), kubeconfig.clone());
+        let context = context_of(server, context, "system:skiff:acme");
+        components.spawn_boxed(run_in_server(context, addons::acme::NAME, leader_elect, run));
+    }
     if let Some(helm) = config.helm.clone() {
         let run = move |context| addons::helm::run(context, helm.clone());
         components.spawn_boxed(run_in_server(

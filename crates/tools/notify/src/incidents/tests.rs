@@ -1,3 +1,5 @@
+//! Which messages a problem's course leads to.
+
 use super::*;
 
 const DELAY: Duration = Duration::from_mins(2);

@@ -15,7 +15,7 @@ use why::{ObjectName, RootCause};
 
 /// The most incidents that have ended and are kept, for a receiver that is down or to notice flapping.
 const MAX_ENDED: usize = 100;
-/// A problem that comes back within so many delays is flapping. It is also the longest that one must be gone to be over.
+/// The most delays for which a problem must be gone to be over. One that returns within twice as many is flapping.
 const FLAPPING_DELAYS: u32 = 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -21,6 +21,10 @@ const CONSOLE_LINES: usize = 60;
 const KERNEL_ARGUMENTS: &str =
     "console=ttyS0 loglevel=4 panic=-1 random.trust_cpu=on mitigations=off norandmaps init_on_alloc=0";
 
+/// The least memory of a machine, and what its kernel takes before it unpacks the initramfs.
+const MIN_MEMORY_MIB: u64 = 2048;
+const KERNEL_MEMORY_MIB: u64 = 512;
+
 /// What one machine runs.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Workload {
@@ -129,11 +133,18 @@ fn run(template: &Template, workload: Workload) -> Result<()> {
     boot(template, workload.name(), &devices)
 }
 
+/// The root file system may fill half of the memory that is left beside the archive. Beyond that, the kernel drops files.
+fn memory_mib(initramfs_bytes: u64) -> u64 {
+    (3 * (initramfs_bytes >> 20) + KERNEL_MEMORY_MIB).max(MIN_MEMORY_MIB)
+}
+
 /// Boots one machine, and prints its report as it arrives. `devices` are further arguments for qemu.
 fn boot(template: &Template, workload: &str, devices: &[&str]) -> Result<()> {
     let console = template.log_directory.join(format!("{workload}.console"));
     let serial = format!("file:{}", text(&console)?);
     let limit = template.timeout.as_secs().to_string();
+    let initramfs = fs::metadata(template.initramfs).context("cannot read the size of the initramfs")?;
+    let memory = memory_mib(initramfs.len()).to_string();
     // The kernel passes a parameter that it does not know to the first process, as an environment variable.
     let arguments = format!("{KERNEL_ARGUMENTS} workload={workload}");
     #[expect(clippy::disallowed_methods, reason = "a build chore, not a part of the product")]
@@ -141,7 +152,7 @@ fn boot(template: &Template, workload: &str, devices: &[&str]) -> Result<()> {
         .args(["--foreground", "--kill-after=10", &limit, "qemu-system-x86_64"])
         // With two emulated processors, Debian 12's qemu sometimes freezes while the guest creates and removes cgroups.
         .args(["-accel", "tcg", "-smp", "1"])
-        .args(["-machine", "q35", "-cpu", "max,la57=off", "-m", "2048"])
+        .args(["-machine", "q35", "-cpu", "max,la57=off", "-m", &memory])
         .args(["-nodefaults", "-no-user-config", "-display", "none", "-nic", "none", "-no-reboot"])
         .args([
             "-kernel",

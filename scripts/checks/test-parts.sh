@@ -51,18 +51,27 @@ declare -A tests_of_part=(
     node::helm_charts::a_bootstrap_chart
     node::image_push::the_manual
     node::tenants::one_team
+    operations::console::pages_and_actions_claim
     operations::damaged_files::rescue_commands_stop
     operations::damaged_files::rescue_commands_work_on_an_etcd
     operations::damaged_files::sweep_
+    operations::edge_site::a_server_without_a_quorum
+    operations::etcd_versions::a_server_joins_only
     operations::etcd_versions::an_upgrade_goes_back
     operations::mishaps::stop_ends_every_process
     operations::missing_disks::a_data_directory_is_moved
     operations::notifications::a_dead_node
     operations::notifications::three_servers
     operations::renewal::
+    operations::sealed_snapshots::a_server_joins_only
+    operations::sealed_snapshots::an_earlier_bucket
     operations::servers::three_servers_are_one
     operations::snapshots::a_snapshot_moves_through_s3
+    operations::volumes::damage::a_full_repository
     operations::volumes::imported::
+    operations::volumes::long_jobs::a_backup_and_a_restore_wait
+    operations::volumes::long_jobs::a_backup_that_never_ends
+    operations::volumes::moves::the_volumes_of_a_pod
     operations::volumes::recovery::a_site_
     operations::volumes::recovery::three_lost_servers
     operations::volumes::repositories::
@@ -100,14 +109,17 @@ declare -A tests_of_part=(
     node::registries::registries_drop_ins_and_archives_on_containerd
     node::running_pods::pods_live_the_same_way_on_containerd_2
     node::standard_paths::another_kubelets_paths
+    operations::missing_disks::a_disk_that_has_only
     operations::supervision::deleted_directories_come_back_on_containerd
     node::standard_paths::cni_add_ons_work_on_containerd
     node::storage::fs_group
     operations::failures::components::
     operations::volumes::databases::databases_on_a_file_system
+    operations::volumes::moves::the_path_of_a_pattern
     setup::components::components_elect
     setup::default_images::only_what
     setup::fetched_programs::a_member
+    setup::kept_data::volumes_of_a_path_pattern
     setup::laptop::network_access
     setup::node_problems::a_
     setup::node_problems::pods_whose

@@ -158,9 +158,10 @@ fn parse_record(line: &[u8]) -> Option<Line<'_>> {
     Some(Line { time, stderr, partial, text })
 }
 
-/// The text of a log without the runtime's prefixes. Malformed lines, such as a truncated first one, are omitted.
-pub(crate) fn strip_prefixes(text: &str) -> String {
-    let mut filter = Filter::new(&LogOptions::default());
+/// The text of a log without the runtime's prefixes. Malformed lines, such as a truncated first one, are omitted,
+/// and so are those from before `since`.
+pub(crate) fn strip_prefixes(text: &str, since: Option<Timestamp>) -> String {
+    let mut filter = Filter::new(&LogOptions { since, ..LogOptions::default() });
     let mut out = Vec::new();
     for line in text.lines() {
         filter.write_record(line.as_bytes(), &mut out);
@@ -559,7 +560,7 @@ mod tests {
 
     #[test]
     fn a_cut_first_line_is_left_out() {
-        assert_eq!(strip_prefixes("0:00Z stdou\n2026-01-01T00:00:00Z stdout F whole"), "whole\n");
+        assert_eq!(strip_prefixes("0:00Z stdou\n2026-01-01T00:00:00Z stdout F whole", None), "whole\n");
     }
 
     #[tokio::test]

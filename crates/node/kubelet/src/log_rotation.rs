@@ -155,6 +155,16 @@ fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(old)
 }
 
+/// The file that a log had before its last rotation, which is not compressed yet.
+pub(crate) fn open_newest_rotated(path: &Path) -> io::Result<Option<File>> {
+    match rotated_files(path)?.pop() {
+        Some(newest) if !has_extension(&newest, "gz") && !has_extension(&newest, "tmp") => {
+            File::open(newest).map(Some)
+        }
+        _ => Ok(None),
+    }
+}
+
 pub(crate) fn remove(path: &Path) -> io::Result<()> {
     for file in rotated_files(path)? {
         files::remove_file(&file)?;

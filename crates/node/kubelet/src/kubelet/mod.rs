@@ -221,7 +221,7 @@ impl Kubelet {
             pod_cidrs,
             own_node: own_node.clone(),
             status_computed_at,
-            lease_revision: self.last_day.revision.clone(),
+            last_renewal: self.last_day.last_renewal.clone(),
             written: Freshness::default(),
         };
         self.spawn(manager.run());

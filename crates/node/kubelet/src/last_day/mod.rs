@@ -15,15 +15,15 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use api_machinery::clock::Clock;
-use offload::fs::File;
+use jiff::Timestamp;
 use offload::{IoMutex, Mutex};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use self::log_tail::OpenLog;
 use self::record::Usage;
 pub(crate) use self::record::{Exit, Selector, Subject};
 use self::report::Report;
@@ -32,8 +32,19 @@ use self::segments::{Kind, Segments};
 use crate::config::Config;
 
 const ROUNDS_PER_WRITE: u64 = 10;
-/// Each holds a file open. Further exits are dropped while the disk does not respond.
+/// Each holds a log open. Further exits are dropped while the disk does not respond.
 const MAX_QUEUED_EXITS: usize = 512;
+const MAX_REMEMBERED_ERASURES: usize = 256;
+/// A failure repeats one that is alike and at most so much older.
+const REPEAT_SECONDS: i64 = 3600;
+
+/// A renewal of the node's Lease.
+#[derive(Clone, Default)]
+pub(crate) struct Renewal {
+    /// Empty before the first one.
+    pub node_uid: String,
+    pub revision: u64,
+}
 
 pub(crate) struct LastDay {
     directory: PathBuf,
@@ -41,9 +52,9 @@ pub(crate) struct LastDay {
     /// Logs are not kept where they may not be served.
     keeps_logs: bool,
     clock: Clock,
-    /// The revision of the last renewal of the node's Lease, which is a few seconds old.
-    pub revision: Arc<AtomicU64>,
-    queue: Mutex<Vec<(Exit, Option<File>)>>,
+    /// It is a few seconds old.
+    pub last_renewal: Arc<Mutex<Renewal>>,
+    queue: Mutex<Vec<(Exit, Option<OpenLog>)>>,
     queued: Notify,
     /// `None` until it is first used.
     journal: IoMutex<Option<Journal>>,
@@ -53,6 +64,12 @@ struct Journal {
     segments: Segments,
     /// By the pod's UID.
     unwritten: BTreeMap<String, Usage>,
+    /// The Node to which the files are known to belong.
+    node_uid: String,
+    /// When a failure of each namespace and group was last written.
+    last_failures: BTreeMap<String, i64>,
+    /// Oldest first. A pod that is still terminating is only recorded afterwards.
+    erasures: Vec<(Selector, Timestamp)>,
 }
 
 impl LastDay {
@@ -62,7 +79,7 @@ impl LastDay {
             max_bytes: config.logs.last_day_max_size,
             keeps_logs: config.endpoints.debugging,
             clock,
-            revision: Arc::default(),
+            last_renewal: Arc::default(),
             queue: Mutex::default(),
             queued: Notify::new(),
             journal: IoMutex::new(None),
@@ -80,11 +97,11 @@ impl LastDay {
     /// Queues an exit. The log may be removed as soon as this returns.
     pub fn record_exit(&self, mut exit: Exit, log: &Path) {
         exit.recorded = self.now();
-        exit.revision = self.revision.load(Ordering::Relaxed).max(exit.pod.revision);
+        exit.revision = self.last_renewal.lock().revision.max(exit.pod.revision);
 
         let mut file = None;
         if self.keeps_logs {
-            match File::open(log) {
+            match OpenLog::open(log) {
                 Ok(opened) => file = Some(opened),
                 Err(error) => tracing::debug!(%error, log = %log.display(), "failed to open a container log"),
             }
@@ -125,7 +142,7 @@ impl LastDay {
     }
 
     async fn sample(self: &Arc<Self>, sampler: Arc<IoMutex<Sampler>>, writes: bool) {
-        let (time, revision) = (self.clock.now(), self.revision.load(Ordering::Relaxed));
+        let (time, revision) = (self.clock.now(), self.last_renewal.lock().revision);
         let work = move |journal: &mut Journal, now| {
             let sampled = sampler.lock().sample(time, revision).map(|found| journal.add_samples(found));
             if writes { sampled.and(journal.write_samples(now)) } else { sampled }
@@ -153,9 +170,10 @@ impl LastDay {
         self.with_journal(Box::new(work)).await
     }
 
-    /// Durably erases an object's records, and returns their number.
+    /// Durably erases an object's records, and returns their number. What its pods have logged until now is not recorded later.
     pub async fn forget(self: &Arc<Self>, selector: Selector) -> io::Result<usize> {
-        self.with_journal(Box::new(move |journal, _| journal.erase(&selector))).await
+        let time = self.clock.now();
+        self.with_journal(Box::new(move |journal, _| journal.erase(&selector, time))).await
     }
 
     /// Runs `work` on a thread, after the queued exits are written.
@@ -168,9 +186,14 @@ impl LastDay {
                 Some(journal) => journal,
                 unopened => {
                     let segments = Segments::open(records.directory.clone(), records.max_bytes)?;
-                    unopened.insert(Journal { segments, unwritten: BTreeMap::new() })
+                    unopened.insert(Journal::new(segments))
                 }
             };
+
+            let node_uid = records.last_renewal.lock().node_uid.clone();
+            if records.is_enabled() && !node_uid.is_empty() && node_uid != journal.node_uid {
+                journal.assign_to(node_uid)?;
+            }
 
             let now = records.now();
             for (exit, log) in queued {
@@ -189,12 +212,62 @@ impl LastDay {
 type Work<T> = Box<dyn FnOnce(&mut Journal, i64) -> io::Result<T> + Send>;
 
 impl Journal {
-    fn write_exit(&mut self, mut exit: Exit, log: Option<File>, now: i64) -> io::Result<()> {
-        match log.as_ref().map(log_tail::read).transpose() {
+    fn new(segments: Segments) -> Journal {
+        Journal {
+            segments,
+            unwritten: BTreeMap::new(),
+            node_uid: String::new(),
+            last_failures: BTreeMap::new(),
+            erasures: Vec::new(),
+        }
+    }
+
+    fn assign_to(&mut self, node_uid: String) -> io::Result<()> {
+        match self.segments.assign_to(&node_uid) {
+            Ok(()) => self.node_uid = node_uid,
+            // Only writing the UID needs space, and a full disk must not keep anybody from reading or erasing.
+            Err(error)
+                if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) =>
+            {
+                tracing::warn!(%error, "failed to note the Node to which the records of the last day belong");
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
+    fn last_erasure_of(&self, pod: &Subject) -> Option<Timestamp> {
+        let mut erasures = self.erasures.iter();
+        let last =
+            erasures.rfind(|(selector, _)| selector.namespace == pod.namespace && selector.may_match(pod));
+        last.map(|(_, time)| *time)
+    }
+
+    /// A crash loop writes megabytes a day, which must not push out the failure that has started it.
+    fn choose_kind(&mut self, exit: &Exit, now: i64) -> Kind {
+        if !exit.failed {
+            return Kind::OtherExits;
+        }
+        match self.last_failures.insert(format!("{} {}", exit.pod.namespace, exit.derive_group()), now) {
+            Some(earlier) if now - earlier <= REPEAT_SECONDS => Kind::OtherExits,
+            _ => Kind::Failures,
+        }
+    }
+
+    fn write_exit(&mut self, mut exit: Exit, log: Option<OpenLog>, now: i64) -> io::Result<()> {
+        let erased = self.last_erasure_of(&exit.pod);
+        match erased.map(Timestamp::as_second) {
+            Some(erased) if exit.finished < erased => return Ok(()),
+            // A termination message can be the end of the log.
+            Some(erased) if exit.started <= erased => exit.message.clear(),
+            _ => {}
+        }
+
+        match log.map(|log| log.tail(erased)).transpose() {
             Ok(lines) => exit.log = lines,
             Err(error) => tracing::warn!(%error, pod = exit.pod.name, "failed to read a container log"),
         }
-        let kind = if exit.failed { Kind::Failures } else { Kind::OtherExits };
+        let kind = self.choose_kind(&exit, now);
         self.segments.append(&exit.pod.namespace, kind, &exit, now)?;
 
         // What has led to an exit must be as safe as the exit.
@@ -215,6 +288,7 @@ impl Journal {
 
     /// Samples that cannot be written are dropped, so that they take no more memory.
     fn write_samples(&mut self, now: i64) -> io::Result<()> {
+        self.last_failures.retain(|_, written| now - *written <= REPEAT_SECONDS);
         let mut outcome = self.segments.prune(now);
         for usage in std::mem::take(&mut self.unwritten).into_values() {
             outcome = outcome.and(self.segments.append(&usage.pod.namespace, Kind::Usage, &usage, now));
@@ -222,14 +296,19 @@ impl Journal {
         outcome
     }
 
-    fn erase(&mut self, selector: &Selector) -> io::Result<usize> {
+    fn erase(&mut self, selector: &Selector, time: Timestamp) -> io::Result<usize> {
+        if self.erasures.len() >= MAX_REMEMBERED_ERASURES {
+            self.erasures.remove(0);
+        }
+        self.erasures.push((selector.clone(), time));
+
         let namespace = &selector.namespace;
-        let is_selected = |usage: &Usage| usage.pod.namespace == *namespace && selector.matches(&usage.pod);
+        let is_selected = |usage: &Usage| usage.pod.namespace == *namespace && selector.may_match(&usage.pod);
         let mut count = self.unwritten.extract_if(.., |_, usage| is_selected(usage)).count();
 
         count += self.segments.erase(namespace, Kind::Usage, &is_selected)?;
         for kind in [Kind::Failures, Kind::OtherExits] {
-            count += self.segments.erase(namespace, kind, &|exit: &Exit| selector.matches(&exit.pod))?;
+            count += self.segments.erase(namespace, kind, &|exit: &Exit| selector.may_match(&exit.pod))?;
         }
         Ok(count)
     }

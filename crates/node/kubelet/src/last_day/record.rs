@@ -7,10 +7,16 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::helm::CHART_KEY;
 use serde::{Deserialize, Serialize};
 
-use crate::pod::{name, namespace};
+use crate::pod::{name, namespace, uid};
 
 /// A CronJob names its Jobs after the minutes since the Unix epoch.
 const MIN_SCHEDULE_DIGITS: usize = 8;
+/// A generated name keeps so much of its prefix.
+const MAX_NAME_PREFIX: usize = 58;
+/// The end of a longer run is not like the quick failures that may follow it.
+const SHORT_RUN_SECONDS: i64 = 120;
+/// The reasons that all containers of a node get at once: after a power cut, and at the two kinds of shutdown.
+const NODE_WIDE_REASONS: [&str; 3] = ["Unknown", "NodeShutdown", "Terminated"];
 
 /// A pod. All fields are empty for the node itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,7 +39,7 @@ impl Subject {
         Subject {
             namespace: namespace(pod).to_owned(),
             name: name(pod).to_owned(),
-            uid: pod.metadata.uid.clone().unwrap_or_default(),
+            uid: uid(pod).to_owned(),
             revision: revision.unwrap_or(0),
             owners: owners(pod),
             // Of a pod that was deleted while the kubelet did not run, not even the labels are known.
@@ -77,7 +83,7 @@ pub(crate) struct Exit {
     pub started: i64,
     pub finished: i64,
     pub code: i32,
-    /// The runtime's, or the kubelet's if it has evicted the pod.
+    /// The runtime's, or the kubelet's if that has stopped it for a cause.
     pub reason: String,
     pub message: String,
     /// Whether it has failed or was evicted, as opposed to having completed or been stopped with its pod.
@@ -86,6 +92,22 @@ pub(crate) struct Exit {
     pub memory_limit: String,
     /// Its last lines; `None` if they could not or may not be read.
     pub log: Option<String>,
+    /// The same for exits that are alike. It is not stored.
+    #[serde(skip_deserializing, skip_serializing_if = "String::is_empty")]
+    pub group: String,
+}
+
+impl Exit {
+    pub fn derive_group(&self) -> String {
+        let Exit { pod, container, code, reason, failed, .. } = self;
+        if NODE_WIDE_REASONS.contains(&reason.as_str()) {
+            return format!("{reason} {failed}");
+        }
+
+        let workload = pod.owners.last().unwrap_or(&pod.name);
+        let run = if self.finished - self.started < SHORT_RUN_SECONDS { "short" } else { "long" };
+        format!("{workload} {container} {run} {code} {reason} {failed}")
+    }
 }
 
 /// The time, the revision, thousandths of a CPU since the previous sample, and the working set in KiB.
@@ -121,6 +143,14 @@ impl Selector {
                 subject.owners.iter().any(|owner| owner.split_once('/') == Some((kind, self.name.as_str())))
             }
         }
+    }
+
+    /// Like `matches`, but a pod whose owners are unknown counts as a workload's if it is named like one of its pods.
+    pub fn may_match(&self, subject: &Subject) -> bool {
+        let prefix = format!("{}-", self.name);
+        let prefix = &prefix[..prefix.floor_char_boundary(MAX_NAME_PREFIX)];
+        self.matches(subject)
+            || (self.kind != "Pod" && subject.revision == 0 && subject.name.starts_with(prefix))
     }
 
     /// Text that every line with a selected record has, so that few others are decoded.

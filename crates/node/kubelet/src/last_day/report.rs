@@ -1,18 +1,17 @@
 //! Selects the records of one object, within the limits of a response.
 
+use std::cmp::Reverse;
 use std::io;
 
 use serde::Serialize;
 use small_code::StableSort;
 
-use super::record::{Exit, Selector, Subject, Usage};
+use super::record::{Exit, Selector, Usage};
 use super::segments::{Kind, RETENTION_SECONDS, Segments};
 
 const MAX_EXITS: usize = 30;
 /// A crash loop must not hide the different failure that has started it.
 const MAX_SIMILAR_EXITS: usize = 5;
-/// The end of a longer run is not like the quick failures that may follow it.
-const SHORT_RUN_SECONDS: i64 = 120;
 const MAX_SERIES: usize = 5;
 /// A day has fewer, unless the clock has stepped back.
 const MAX_SAMPLES: usize = 1500;
@@ -67,28 +66,45 @@ impl Report {
         let is_intact = segments.read(namespace, Kind::Usage, hint, &mut add)?;
         report.damaged |= !is_intact;
 
+        if !is_single {
+            // A plot says most about a long run.
+            let exits = &report.exits;
+            report.usage.stable_sort_by_key(|usage| Reverse(longest_failed_run(exits, &usage.pod.uid)));
+        }
+        report.usage.truncate(MAX_SERIES);
         for usage in &mut report.usage {
             usage.samples.stable_sort_by_key(|sample| sample.0);
         }
         Ok(report)
     }
 
-    fn add_exit(&mut self, exit: Exit) {
-        // An exit is recorded again when its pod is deleted much later.
-        if self.exits.iter().any(|known| known.id == exit.id) {
-            return;
+    fn add_exit(&mut self, mut exit: Exit) {
+        // An exit is recorded again when its pod is deleted much later, perhaps by a kubelet that knows less about it.
+        if let Some(index) = self.exits.iter().position(|known| known.id == exit.id) {
+            if self.exits[index].recorded < exit.recorded {
+                return;
+            }
+            self.exits.remove(index);
         }
 
-        let similar = self.exits.iter().filter(|known| is_similar(known, &exit)).count();
-        if similar < MAX_SIMILAR_EXITS && self.exits.len() < MAX_EXITS {
-            self.exits.push(exit);
-        } else {
+        exit.group = exit.derive_group();
+        let rank = |exit: &Exit| (exit.failed, exit.finished);
+        let position = self.exits.partition_point(|known| rank(known) >= rank(&exit));
+        self.exits.insert(position, exit);
+
+        // The oldest of the largest group goes first, so that no repetition takes the place of a different exit.
+        let group_size = |exit: &Exit| self.exits.iter().filter(|other| other.group == exit.group).count();
+        let largest = self.exits.iter().map(group_size).enumerate().max_by_key(|(_, size)| *size);
+        if let Some((oldest, size)) = largest
+            && (size > MAX_SIMILAR_EXITS || self.exits.len() > MAX_EXITS)
+        {
+            self.exits.remove(oldest);
             self.truncated = true;
         }
     }
 
     fn add_earlier_usage(&mut self, usage: Usage) {
-        let has_capacity = self.usage.len() < MAX_SERIES;
+        let has_capacity = self.usage.len() < MAX_EXITS;
         match self.usage.iter_mut().find(|known| known.pod.uid == usage.pod.uid) {
             Some(known) if known.samples.len() < MAX_SAMPLES => known.samples.extend(usage.samples),
             None if has_capacity && !usage.samples.is_empty() => self.usage.push(usage),
@@ -97,15 +113,7 @@ impl Report {
     }
 }
 
-fn is_similar(one: &Exit, other: &Exit) -> bool {
-    fn workload(pod: &Subject) -> &str {
-        pod.owners.last().unwrap_or(&pod.name)
-    }
-
-    let is_short = |exit: &Exit| exit.finished - exit.started < SHORT_RUN_SECONDS;
-    one.container == other.container
-        && is_short(one) == is_short(other)
-        && one.code == other.code
-        && one.reason == other.reason
-        && workload(&one.pod) == workload(&other.pod)
+fn longest_failed_run(exits: &[Exit], pod_uid: &str) -> Option<i64> {
+    let failures = exits.iter().filter(|exit| exit.failed && exit.pod.uid == pod_uid);
+    failures.map(|exit| exit.finished - exit.started).max()
 }

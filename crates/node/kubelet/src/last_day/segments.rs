@@ -27,11 +27,14 @@ const BLOCK_BYTES: u64 = 4096;
 const SUFFIX: &str = ".v1";
 /// In place of a namespace, which cannot have this name.
 const NODE: &str = "_node";
+/// It has the UID of the Node under which the records were made.
+const OWNER_FILE: &str = "node-uid";
 
 /// Each has its own files, so that routine exits do not push out failures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Kind {
     Failures,
+    /// Also the failures that repeat an earlier one.
     OtherExits,
     Usage,
 }
@@ -100,6 +103,26 @@ impl Segments {
         }
         all.stable_sort_by_key(|segment| segment.number);
         Ok(Segments { directory, max_bytes, all })
+    }
+
+    /// Deletes the records that were made under another Node.
+    ///
+    /// Those may be of another cluster, whose revisions mean nothing here, or may have missed an erasure.
+    pub fn assign_to(&mut self, node_uid: &str) -> io::Result<()> {
+        let path = self.directory.join(OWNER_FILE);
+        match offload::fs::read(&path) {
+            Ok(owner) if owner == node_uid.as_bytes() => return Ok(()),
+            Ok(_) => {
+                while let Some(last) = self.all.len().checked_sub(1) {
+                    self.remove(last)?;
+                }
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+
+        host::files::create_dir_if_missing(&self.directory, 0o700)?;
+        host::files::write_atomic(&path, node_uid.as_bytes(), 0o600)
     }
 
     fn path(&self, segment: &Segment) -> PathBuf {

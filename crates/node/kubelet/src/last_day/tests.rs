@@ -111,16 +111,18 @@ async fn a_crash_loop_does_not_hide_its_first_failure_nor_a_huge_line_the_others
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
     let records = start(root, 1 << 20, 0);
-    let log = format!("before\n{}\nafter", "é".repeat(50_000));
+    let log = format!("before\n{}\nafter", "é".repeat(200_000));
     record(&records, root, Exit { finished: HOUR, ..failure("shop", "a", 0) }, &log);
-    for id in 1..100 {
-        record(&records, root, failure("shop", "a", id), &"line\n".repeat(1000));
+    // More than the node has space for.
+    let line = format!("{}\n", "x".repeat(150));
+    for id in 1..200 {
+        record(&records, root, failure("shop", "a", id), &line.repeat(1000));
     }
 
     let report = records.read(select("shop", "Pod", "a")).await.unwrap();
     assert_eq!((report.exits.len(), report.truncated), (6, true));
-    assert_eq!(report.exits[0].log, Some("line\n".repeat(50)));
-    assert_eq!(report.exits[5].log, Some(format!("before\n{}...\nafter\n", "é".repeat(500))));
+    assert_eq!(report.exits[5].log, Some(line.repeat(50)));
+    assert_eq!(report.exits[0].log, Some(format!("before\n{}...\nafter\n", "é".repeat(500))));
 }
 
 #[tokio::test]
@@ -151,6 +153,73 @@ async fn forgetting_reaches_files_queued_exits_and_unwritten_samples() {
     assert_eq!(ids(&records, "shop", "Job", "import").await, ["ab-0"]);
 }
 
+#[tokio::test]
+async fn crash_loops_and_a_power_cut_leave_a_place_for_a_different_failure() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    record(&records, root, failure("shop", "night", 0), "");
+    for id in 1..50 {
+        let crash = Exit { container: format!("c{}", id % 7), finished: 1, ..failure("shop", "loop", id) };
+        let lost = Exit {
+            container: format!("c{id}"),
+            reason: "Unknown".into(),
+            finished: 2,
+            ..failure("shop", "cut", id)
+        };
+        record(&records, root, crash, "");
+        record(&records, root, lost, "");
+    }
+
+    let ids = ids(&records, "shop", "Namespace", "shop").await;
+    assert_eq!((ids.len(), ids[29].as_str()), (30, "night-0"));
+}
+
+#[tokio::test]
+async fn the_last_lines_may_be_from_before_a_rotation() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    std::fs::write(root.join("0.log.20270115-075900"), "2027-01-15T07:58:00Z stdout F the cause\n").unwrap();
+    record(&records, root, failure("shop", "a", 0), "giving up");
+
+    let report = records.read(select("shop", "Pod", "a")).await.unwrap();
+    assert_eq!(report.exits[0].log.as_deref(), Some("the cause\ngiving up\n"));
+}
+
+#[tokio::test]
+async fn forgetting_reaches_pods_that_still_terminate_and_those_of_unknown_owners() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 60);
+    let orphan = |name| Exit {
+        pod: Subject { owners: Vec::new(), ..subject("shop", name) },
+        ..failure("shop", name, 0)
+    };
+    record(&records, root, orphan("import-x7k2p"), "hunter2");
+    record(&records, root, orphan("importer"), "harmless");
+    assert_eq!(records.forget(select("shop", "Job", "import")).await.unwrap(), 1);
+
+    for (id, finished) in [START + 30, START + 90].into_iter().enumerate() {
+        let exit = Exit { finished, message: "hunter2".into(), ..failure("shop", "a", id) };
+        record(&records, root, exit, "hunter2");
+    }
+    assert_eq!(ids(&records, "shop", "Namespace", "shop").await, ["a-1", "importer-0"]);
+    assert!(!contents(root).contains("hunter2"));
+}
+
+#[tokio::test]
+async fn the_records_of_an_earlier_node_are_deleted() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    for (id, (node_uid, expected)) in [("one", 1), ("one", 2), ("other", 1)].into_iter().enumerate() {
+        let records = start(root, 1 << 20, 0);
+        records.last_renewal.lock().node_uid = node_uid.to_owned();
+        record(&records, root, failure("shop", "a", id), "");
+        assert_eq!(ids(&records, "shop", "Pod", "a").await.len(), expected, "start {id}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn samples_are_written_every_ten_minutes_and_at_shutdown() {
     let root = tempfile::tempdir().unwrap();
@@ -159,7 +228,7 @@ async fn samples_are_written_every_ten_minutes_and_at_shutdown() {
         |seconds: u64| std::fs::write(root.join("cpu.stat"), format!("usage_usec {seconds}000000\n"));
     set_cpu_seconds(100).unwrap();
     let records = start(root, 1 << 20, 0);
-    records.revision.store(7, Ordering::Relaxed);
+    records.last_renewal.lock().revision = 7;
 
     let shutdown = CancellationToken::new();
     let steps = async {
@@ -190,6 +259,12 @@ fn workloads_are_derived_from_the_names_of_owners() {
     assert_eq!(owners("ReplicaSet", "web-other"), ["ReplicaSet/web-other"]);
     assert_eq!(owners("Job", "import-30000000"), ["Job/import-30000000", "CronJob/import"]);
     assert_eq!(owners("Job", "import-2"), ["Job/import-2"]);
+}
+
+#[test]
+fn a_static_pod_without_a_mirror_pod_is_not_taken_for_the_node() {
+    let pod = json!({"metadata": {"annotations": {crate::pod::MIRROR_ANNOTATION: "hash"}}});
+    assert_eq!(Subject::of(&serde_json::from_value(pod).unwrap()).uid, "hash");
 }
 
 #[tokio::test]

@@ -1,7 +1,6 @@
 //! Renews the node's Lease, its heartbeat, independently of status updates.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use api_client::{Api, Context};
@@ -15,18 +14,19 @@ use tokio::time::Instant;
 use transport::retry::Backoff;
 
 use crate::api::with_request_timeout;
+use crate::last_day::Renewal;
 
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);
 
 /// Renews until it is dropped. `uid` follows the Node, and is `None` while that is deleted: a Lease that it owned would be garbage
-/// collected again and again. `revision` is set to that of each renewal.
+/// collected again and again. `last_renewal` follows the renewals.
 pub(super) async fn renew(
     context: Context,
     node: String,
     mut uid: watch::Receiver<Option<String>>,
     duration: Duration,
-    revision: Arc<AtomicU64>,
+    last_renewal: Arc<offload::Mutex<Renewal>>,
 ) {
     let seconds = i32::try_from(duration.as_secs()).unwrap_or(i32::MAX);
     let mut backoff = RETRY;
@@ -41,7 +41,7 @@ pub(super) async fn renew(
             }
             Ok(lease) => {
                 let version = lease.metadata.resource_version.and_then(|version| version.parse().ok());
-                revision.store(version.unwrap_or(0), Ordering::Relaxed);
+                *last_renewal.lock() = Renewal { node_uid: uid, revision: version.unwrap_or(0) };
                 backoff.reset();
                 // Upstream's `nodeLeaseRenewIntervalFraction` is also a quarter.
                 tokio::time::sleep_until(begun + duration / 4).await;

@@ -12,7 +12,6 @@ mod status;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::bail;
@@ -96,8 +95,8 @@ pub(crate) struct NodeStatusManager {
     pub pod_cidrs: watch::Sender<Vec<String>>,
     /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
     pub own_node: Informer<Node>,
-    /// Is set to the revision of each renewal of the Lease.
-    pub lease_revision: Arc<AtomicU64>,
+    /// Is set at each renewal of the Lease.
+    pub last_renewal: Arc<offload::Mutex<crate::last_day::Renewal>>,
     /// The time of the last status computation, for `/healthz`.
     pub status_computed_at: watch::Sender<tokio::time::Instant>,
     /// Our own writes, so that an older cached copy is ignored.
@@ -206,7 +205,7 @@ impl NodeStatusManager {
             config.node_name.clone(),
             node_uid,
             config.timing.node_lease,
-            self.lease_revision.clone(),
+            self.last_renewal.clone(),
         );
         context.tasks.spawn_boxed(context.shutdown.clone().run_until_cancelled_owned(renewal));
     }

@@ -118,6 +118,8 @@ struct PodWorker {
     reported_backoffs: BTreeSet<String>,
     /// The IDs of the containers whose exits were recorded, and when.
     recorded_exits: Vec<(String, Timestamp)>,
+    /// The IDs of the containers that were killed while the pod kept running, and why.
+    kills: Vec<(String, exits::Cause)>,
     eviction: watch::Receiver<Option<Eviction>>,
     /// The pod's rejection, if any.
     rejection: Option<Eviction>,
@@ -174,6 +176,7 @@ impl PodWorker {
             has_new_volumes: false,
             reported_backoffs: BTreeSet::new(),
             recorded_exits: Vec::new(),
+            kills: Vec::new(),
             eviction,
             rejection: None,
             device_updates,
@@ -313,7 +316,7 @@ impl PodWorker {
                 self.timings.record_operations(false, terminating);
                 return Step::Finished;
             }
-            self.record_removals(&action, &runtime);
+            self.record_action(&action, &runtime);
             self.start_action(action, &runtime, now);
         }
         self.operations.span = None;

@@ -27,6 +27,7 @@ mod cgroups;
 mod claims;
 mod cpus;
 mod evictions;
+mod exits;
 mod isolation;
 mod missing_data;
 mod node_status;
@@ -91,6 +92,8 @@ struct Node {
     cpu_hierarchy: Option<PathBuf>,
     /// Freezes the directories below `cgroups` in the data directory.
     pauser: PodPauser,
+    /// Of the kubelet that was started last.
+    last_day: offload::Mutex<Option<Arc<LastDay>>>,
     _data: tempfile::TempDir,
 }
 
@@ -128,6 +131,7 @@ impl Node {
             begun,
             facts: NodeFacts { runtime_name: "fake".to_owned(), ..NodeFacts::default() },
             cpu_hierarchy: None,
+            last_day: offload::Mutex::default(),
             _data: data,
         }
     }
@@ -174,6 +178,7 @@ impl Node {
             self.cpu_hierarchy.clone().map(|root| Hierarchy::V1([("cpu".to_owned(), root)].into()));
         let cgroups = hierarchy.map(|hierarchy| Groups::new(hierarchy, Driver::Cgroupfs));
         let deps = kubelet.worker_deps(node, cgroups).expect("there are no pull records yet");
+        *self.last_day.lock() = Some(deps.last_day.clone());
         let counts = deps.runtime_manager.user_namespaced.clone();
         let nodes = crate::node::informer(context, "node-1");
         let state = super::NodeConditions {

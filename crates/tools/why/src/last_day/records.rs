@@ -8,8 +8,6 @@ use crate::snapshot::{format_bytes, format_seconds};
 use crate::text::{Quoted, Text};
 
 const MAX_NAMED_NODES: usize = 5;
-/// The end of a longer run is not like the quick failures that may follow it.
-const SHORT_RUN_SECONDS: i64 = 120;
 
 /// The records of one object.
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -59,6 +57,8 @@ pub struct Exit {
     pub failed: bool,
     memory_limit: String,
     log: Option<String>,
+    /// The same for exits that are alike.
+    pub(super) group: String,
 }
 
 /// The usage in one minute.
@@ -212,6 +212,10 @@ impl Exit {
         let what = match (self.reason.as_str(), self.code) {
             ("OOMKilled", _) => "killed for memory".into(),
             ("Evicted", _) => "evicted".into(),
+            ("Killing", code) => text!("stopped by the kubelet, with code {},", code),
+            ("DeadlineExceeded", _) => "stopped for exceeding activeDeadlineSeconds".into(),
+            ("NodeShutdown", _) => "stopped with its node".into(),
+            ("Unknown", _) => "found dead, as after a power cut,".into(),
             (_, 0) if !self.failed => "ended with code 0".into(),
             (_, code) if !self.failed => text!("stopped with its pod, with code {},", code),
             ("" | "Error", code) => text!("failed with code {}", code),
@@ -234,6 +238,8 @@ impl Exit {
                 let period = format_seconds(self.finished.saturating_sub(first.time));
                 text!("{}, after growing for {} from {} to {}", sentence, period, from, to)
             }
+            // Its time is when the runtime has noticed.
+            None if self.reason == "Unknown" => sentence,
             None => text!(
                 "{}, after running for {}",
                 sentence,
@@ -253,14 +259,6 @@ impl Exit {
     /// The last lines of its log; `None` if there is none that the user may read.
     pub fn log_lines(&self) -> Option<Vec<Quoted>> {
         Some(self.log.as_ref()?.lines().map(|line| Quoted::new(&line.replace('\t', "    "))).collect())
-    }
-
-    pub(super) fn is_similar(&self, other: &Exit) -> bool {
-        let is_short = |exit: &Exit| exit.finished.saturating_sub(exit.started) < SHORT_RUN_SECONDS;
-        self.container == other.container
-            && is_short(self) == is_short(other)
-            && self.code == other.code
-            && self.reason == other.reason
     }
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn format(day: &LastDay, detail: Detail) -> String {
         pod.exits.retain(|exit| exit.failed || detail != Detail::Failures);
         pod.exits.retain(|exit| {
             let is_surplus =
-                shown.len() >= MAX_BRIEF_EXITS || shown.iter().any(|other| other.is_similar(exit));
+                shown.len() >= MAX_BRIEF_EXITS || shown.iter().any(|other| other.group == exit.group);
             if is_brief && is_surplus {
                 omitted += 1;
                 return false;

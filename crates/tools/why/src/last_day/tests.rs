@@ -19,7 +19,7 @@ fn day(mebibytes: impl Fn(i64) -> i64, log: &str) -> Value {
         "usage": [{"pod": pod(), "memoryLimit": 512 << 10, "samples": Vec::from_iter(samples)}],
         "exits": [{
             "pod": pod(), "container": "main", "started": KILL - 36_000, "finished": KILL, "code": 137, "reason": "OOMKilled",
-            "message": "", "failed": true, "memoryLimit": "512Mi", "log": log,
+            "message": "", "failed": true, "memoryLimit": "512Mi", "log": log, "group": "long",
         }],
     })
 }
@@ -51,12 +51,26 @@ fn the_kills_that_follow_at_once_do_not_hide_the_leak() {
     let mut day = day(|minute| 100 + minute, "");
     let first = day["exits"][0].clone();
     let mut next = first.clone();
+    next["group"] = "short".into();
     next["started"] = (KILL + 1).into();
     next["finished"] = (KILL + 2).into();
     day["exits"] = json!([next, next, first]);
 
     let text = print(&day, Detail::Failures);
     assert!(text.matches("killed for memory").count() == 2 && text.contains("after growing"), "{text}");
+}
+
+#[test]
+fn an_exit_that_the_container_has_not_caused_says_so() {
+    for (reason, phrase) in [
+        ("Killing", "stopped by the kubelet, with code 137, at 03:12"),
+        ("Unknown", "found dead, as after a power cut, at 03:12 UTC (6 h ago)\n"),
+    ] {
+        let mut day = day(|_| 1, "");
+        day["exits"][0]["reason"] = reason.into();
+        let text = print(&day, Detail::Failures);
+        assert!(text.contains(phrase), "{text}");
+    }
 }
 
 #[test]

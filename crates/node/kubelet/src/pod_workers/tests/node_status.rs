@@ -15,7 +15,7 @@ impl Node {
         let devices = watch::Sender::default();
         let volumes = watch::Sender::default();
         let manager = NodeStatusManager {
-            lease_revision: Default::default(),
+            last_renewal: Default::default(),
             context: self.context.clone(),
             config,
             addresses: Vec::new(),

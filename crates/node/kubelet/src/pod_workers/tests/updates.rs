@@ -3,7 +3,7 @@
 use super::*;
 
 impl Node {
-    fn update(&self, path: &str, change: impl FnOnce(&mut Value)) {
+    pub(super) fn update(&self, path: &str, change: impl FnOnce(&mut Value)) {
         let mut pod = self.api.get(path).expect("a pod");
         change(&mut pod);
         self.api.put(path, pod);

@@ -1,5 +1,6 @@
 //! The requests to the kubelets. Nothing says where a deleted pod has run, so all nodes are asked.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -13,6 +14,7 @@ use http::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use small_code::StableSort;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::records::{Absence, LastDay, MissingNode};
@@ -25,7 +27,10 @@ use crate::watch::Selection;
 /// For all nodes together.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);
 const ERASE_TIMEOUT: Duration = Duration::from_secs(25);
-const MAX_CONCURRENT_REQUESTS: usize = 8;
+/// Nodes that are slow or cut off must not use up the time of the others.
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+/// This bounds the memory.
+const MAX_CONCURRENT_READS: usize = 8;
 const MAX_RESPONSE_BYTES: usize = 3 << 20;
 const MAX_NAMED_NODES: usize = 10;
 
@@ -125,13 +130,14 @@ fn request_all<'a>(
     let nodes =
         kubelets.cache.by_name("", "nodes").ok_or_else(|| ApiError::internal("nodes are not cached"))?;
 
+    let reads = Arc::new(Semaphore::new(MAX_CONCURRENT_READS));
     let mut requests: Vec<BoxFuture<'a, _>> = Vec::new();
     for node in nodes.list(&Selection::parse(nodes.resource(), "", "", "")?) {
         if selector.kind != "Node" || node.name() == selector.name {
             let name = node.name().to_owned();
-            let method = method.clone();
+            let (method, reads) = (method.clone(), reads.clone());
             requests.push(
-                async move { (name.clone(), request(kubelets, &name, selector, method, deadline).await) }
+                async move { (name.clone(), request(kubelets, &name, selector, method, &reads, deadline).await) }
                     .boxed(),
             );
         }
@@ -144,9 +150,10 @@ async fn request(
     node: &str,
     selector: &Selector,
     method: Method,
+    reads: &Semaphore,
     deadline: Instant,
 ) -> Response {
-    let outcome = timeout_at(deadline, send(kubelets, node, selector, method)).await;
+    let outcome = timeout_at(deadline, send(kubelets, node, selector, method, reads)).await;
     match outcome.context("timed out").flatten() {
         Ok(body) => body.ok_or(Absence::NotRecording),
         Err(error) => {
@@ -166,6 +173,7 @@ async fn send(
     node: &str,
     selector: &Selector,
     method: Method,
+    reads: &Semaphore,
 ) -> anyhow::Result<Option<Bytes>> {
     let object = kubelets.cache.get("", "nodes", "", node).await?.context("it was deleted")?;
     let mut conditions = object.array_at("/status/conditions").iter();
@@ -184,7 +192,10 @@ async fn send(
         kubelets.send(&kubelet, request.body(full(Bytes::new()))?).await?.response.into_parts();
 
     match parts.status {
-        StatusCode::OK => Ok(Some(webhook::read_unbudgeted(body, MAX_RESPONSE_BYTES).await?)),
+        StatusCode::OK => {
+            let _permit = reads.acquire().await?;
+            Ok(Some(webhook::read_unbudgeted(body, MAX_RESPONSE_BYTES).await?))
+        }
         StatusCode::NOT_FOUND => Ok(None),
         other => bail!("it responded with {other}"),
     }

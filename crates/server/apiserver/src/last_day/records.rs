@@ -17,7 +17,7 @@ pub(super) struct LastDay {
     pub now: i64,
     /// Failures first, and then the newest.
     pub exits: Vec<Exit>,
-    /// Newest first.
+    /// Those with the longest runs that have failed come first, and then the newest.
     pub usage: Vec<Usage>,
     /// Whether exits were left out.
     pub truncated: bool,
@@ -67,6 +67,8 @@ pub(super) struct Exit {
     failed: bool,
     memory_limit: String,
     pub log: Option<String>,
+    /// The same for exits that are alike.
+    group: String,
 }
 
 /// The time, the revision, thousandths of a CPU, and the working set in KiB.
@@ -100,6 +102,9 @@ pub(super) enum Absence {
 impl LastDay {
     /// Adds a node's response, and drops what exceeds the limits.
     pub fn merge(&mut self, node: &str, mut other: LastDay) {
+        // A kubelet sends no more, and choosing among them takes cubic time.
+        other.exits.truncate(MAX_EXITS);
+        other.usage.truncate(MAX_SERIES);
         let of_exits = other.exits.iter_mut().map(|exit| &mut exit.pod);
         for pod in of_exits.chain(other.usage.iter_mut().map(|usage| &mut usage.pod)) {
             pod.node = node.to_owned();
@@ -108,11 +113,30 @@ impl LastDay {
         self.exits.append(&mut other.exits);
         self.exits.stable_sort_by_key(|exit| Reverse((exit.failed, exit.finished)));
         self.truncated |= other.truncated || self.exits.len() > MAX_EXITS;
-        self.exits.truncate(MAX_EXITS);
+        while self.exits.len() > MAX_EXITS
+            && let Some(surplus) = oldest_of_largest_group(&self.exits)
+        {
+            self.exits.remove(surplus);
+        }
 
         self.usage.append(&mut other.usage);
-        self.usage.stable_sort_by_key(|usage| Reverse(usage.samples.last().map(|sample| sample.0)));
+        let exits = &self.exits;
+        self.usage.stable_sort_by_key(|usage| {
+            Reverse((longest_failed_run(exits, &usage.pod), usage.samples.last().map(|sample| sample.0)))
+        });
         self.usage.truncate(MAX_SERIES);
         self.damaged |= other.damaged;
     }
+}
+
+/// So a crash loop on many nodes does not take the place of a different exit.
+fn oldest_of_largest_group(exits: &[Exit]) -> Option<usize> {
+    let group_size = |exit: &Exit| exits.iter().filter(|other| other.group == exit.group).count();
+    (0..exits.len()).max_by_key(|index| group_size(&exits[*index]))
+}
+
+/// A plot says most about a long run.
+fn longest_failed_run(exits: &[Exit], pod: &Subject) -> Option<i64> {
+    let failures = exits.iter().filter(|exit| exit.failed && exit.pod.uid == pod.uid);
+    failures.map(|exit| exit.finished.saturating_sub(exit.started)).max()
 }

@@ -71,11 +71,42 @@ fn the_night_is_remembered_guarded_and_forgotten() {
     assert_shows(&server.try_run("skiff why job/import -n shop").expect_err("no trace"), "not found");
 
     a_new_namespace_has_no_past(server);
+    a_crash_loop_on_all_nodes_hides_no_other_failure(server);
     agent.machine.switch_off();
     server.wait_for("skiff why pod/web -n shop", "records on node agent-1 are missing");
     assert_shows(&read_as(server, "ann", "/api/v1/namespaces/shop/pods/web"), r#""missing":[{"node":"","#);
     let refusal = server.try_run("skiff history pod/web -n shop --forget").expect_err("a node is down");
     assert_shows(&refusal, "not confirmed the erasure…agent-1");
+    unreachable_nodes_do_not_use_up_the_time_of_the_others(server);
+}
+
+fn a_crash_loop_on_all_nodes_hides_no_other_failure(server: &Host<'_>) {
+    let containers =
+        Vec::from_iter((0..8).map(|index| format!("{{name: c{index}, {POD}, command: ['false']}}")));
+    create(
+        server,
+        &format!(
+            "{{apiVersion: apps/v1, kind: DaemonSet, metadata: {{name: loop}}, spec: {{selector: {{matchLabels: {{app: loop}}}},
+              template: {{metadata: {{labels: {{app: loop}}}}, spec: {{containers: [{}]}}}}}}}}",
+            containers.join(", ")
+        ),
+    );
+    server.wait_for("skiff history daemonset/loop -n shop", "Older exits are left out");
+    assert_shows(&server.run("skiff history namespace/shop"), "failed with code 3");
+    server.run("skiff kubectl -n shop delete daemonset loop");
+}
+
+/// They have the address of the agent, which is switched off.
+fn unreachable_nodes_do_not_use_up_the_time_of_the_others(server: &Host<'_>) {
+    let status = "status: {addresses: [{type: InternalIP, address: 172.30.0.12}]}";
+    let nodes = (0..40).map(|index| {
+        format!("---\n{{apiVersion: v1, kind: Node, metadata: {{name: off-{index}}}, {status}}}\n")
+    });
+    create(server, &String::from_iter(nodes));
+    assert_shows(
+        &server.run("skiff history daemonset/loop -n shop"),
+        "on node server-1…41 nodes are missing",
+    );
 }
 
 fn run_job_out_of_memory(server: &Host<'_>) {

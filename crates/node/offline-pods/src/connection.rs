@@ -1,4 +1,4 @@
-//! Decides whether the node is on its own. Once it is not, reads the objects that pods need and no informer watches.
+//! Decides whether the node is on its own, and reads the objects that pods need and no informer watches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,77 +6,101 @@ use std::time::Duration;
 use api_client::events::{EventType, Recorder, node_reference};
 use api_client::{path, selector};
 use http::{Request, StatusCode};
-use serde_json::Value;
-use tokio::time::{sleep, timeout};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
 use tower::BoxError;
 
 use crate::layer::{Layer, read_json};
-use crate::state::{Mode, Shared};
+use crate::pods;
+use crate::state::{Mode, Shared, parse};
 
 /// How long a starting node waits for a server.
 const START_DELAY: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// A server that has responded to a probe must list the pods within this time.
-const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node that has not settled waits for a server that has responded before. Its link may only be busy.
+const LOSS_DELAY: Duration = Duration::from_secs(30);
+const SETTLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// After this long with a server, the node settles although some pods are not ready.
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(5);
 const FETCH_INTERVAL: Duration = Duration::from_millis(500);
 const FETCH_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(crate) async fn follow(layer: Layer, events: Recorder) {
-    if *layer.shared.mode.borrow() == Mode::Undecided {
-        connect(&layer, &events).await;
-    }
-    fetch_objects(&layer).await;
+    tokio::join!(settle(&layer, &events), fetch_objects(&layer));
 }
 
-/// Returns once a server has listed the node's pods. From then on, the components deal with outages themselves.
-async fn connect(layer: &Layer, events: &Recorder) {
+/// Returns once the pods run, and a server knows their addresses. A link that is up for a moment does not achieve that: the
+/// node would lack the pods' Secrets, or have Services that lead to the addresses from before the boot.
+async fn settle(layer: &Layer, events: &Recorder) {
     let shared = &layer.shared;
+    let mut delay = START_DELAY;
     let mut alone_since = None;
-    loop {
+    let mut connected_at = Instant::now();
+    let mut was_caught_up = false;
+    while !shared.state.lock().is_settled {
         let mut reached = std::pin::pin!(wait_for_server(layer));
-        if timeout(START_DELAY, &mut reached).await.is_err() {
+        if timeout(delay, &mut reached).await.is_err() {
             if go_alone(shared) {
                 alone_since.get_or_insert(layer.clock.now_rfc3339());
             }
             reached.await;
+            (connected_at, was_caught_up) = (Instant::now(), false);
         }
-
         shared.mode.send_replace(Mode::Connected);
-        if timeout(LIST_TIMEOUT, wait_for_pods(shared)).await.is_ok() {
-            break;
+        delay = LOSS_DELAY;
+
+        // Between two checks, the server has the time to send the new endpoints.
+        let is_overdue = connected_at.elapsed() >= SETTLE_TIMEOUT && shared.state.lock().has_current_pods();
+        if is_overdue || (was_caught_up && is_caught_up(shared)) {
+            let mut state = shared.state.lock();
+            state.is_settled = true;
+            state.reported.clear();
+            return;
+        }
+        was_caught_up = is_caught_up(shared);
+        sleep(SETTLE_CHECK_INTERVAL).await;
+
+        if shared.state.lock().has_current_pods()
+            && let Some(since) = alone_since.take()
+        {
+            report_reconnection(shared, events, &since);
         }
     }
+}
 
-    if let Some(since) = alone_since {
-        let note = format!(
-            "The node has run its saved pods without a server since {since}, and follows the server again"
-        );
-        tracing::info!(since, "a server has responded; following it again");
-        events.event(&node_reference(&shared.node), EventType::Normal, "OfflinePodsReconnected", note);
-    }
+fn report_reconnection(shared: &Shared, events: &Recorder, since: &str) {
+    let note = format!(
+        "The node has run its saved pods without a server since {since}, and follows the server again"
+    );
+    tracing::info!(since, "a server has responded; following it again");
+    events.event(&node_reference(&shared.node), EventType::Normal, "OfflinePodsReconnected", note);
 }
 
 /// Returns false if the saved pods are no longer needed.
 fn go_alone(shared: &Shared) -> bool {
     let state = shared.state.lock();
-    if state.has_current_pods() || state.is_revoked {
+    if state.is_settled {
         return false;
     }
 
-    let has_new_addresses = shared.has_rebooted || !state.reported.is_empty();
+    let has_new_addresses = shared.has_rebooted || state.has_moved_pods;
     shared.mode.send_replace(if has_new_addresses { Mode::NodeAlone } else { Mode::KubeletAlone });
     tracing::warn!(pods = state.resumed_pods().len(), "no server responds; running the saved pods");
     true
 }
 
-async fn wait_for_pods(shared: &Shared) {
-    let mut changes = shared.changes.subscribe();
-    while !shared.state.lock().has_current_pods() {
-        if changes.changed().await.is_err() {
-            return;
-        }
-    }
+/// Whether a server has all pods as ready, at the addresses that they have now.
+fn is_caught_up(shared: &Shared) -> bool {
+    let state = shared.state.lock();
+    let is_current = |known: Value| {
+        let Some(status) = state.reported.get(pods::uid(&known)) else {
+            return !shared.has_rebooted && pods::is_ready(&known);
+        };
+        let has_same_address = status["podIP"] == known["status"]["podIP"];
+        has_same_address && pods::is_ready(&known) && pods::is_ready(&json!({"status": status}))
+    };
+    state.has_current_pods() && state.resumed_pods().values().map(|json| parse(json)).all(is_current)
 }
 
 /// A list needs a quorum. A refusal counts as a response: a node that a server rejects must not run pods on its own.

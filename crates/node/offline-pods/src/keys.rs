@@ -52,7 +52,8 @@ pub(crate) enum Call {
     /// Any other read.
     Get,
     Token,
-    PodStatus,
+    /// A patch of the status of the pod `NAMESPACE/NAME`.
+    PodStatus(String),
     PodDeletion,
     /// Any other request for objects.
     Other,
@@ -65,7 +66,9 @@ pub(crate) fn classify(request: &Parts, role: Role, node: &str) -> Call {
     let segments: Vec<&str> = path.split('/').skip(1).collect();
     match (&request.method, segments.as_slice()) {
         (&Method::POST, ["api", "v1", "namespaces", _, "serviceaccounts", _, "token"]) => Call::Token,
-        (&Method::PATCH, ["api", "v1", "namespaces", _, "pods", _, "status"]) => Call::PodStatus,
+        (&Method::PATCH, ["api", "v1", "namespaces", namespace, "pods", name, "status"]) => {
+            Call::PodStatus(format!("{namespace}/{name}"))
+        }
         (&Method::DELETE, ["api", "v1", "namespaces", _, "pods", _]) => Call::PodDeletion,
         // Only informers send this header.
         (&Method::GET, _) if request.headers.contains_key(api_machinery::unreadable::HEADER) => {

@@ -17,7 +17,7 @@ use tower::BoxError;
 
 use crate::keys::{self, ALL_PODS, Call, Role};
 use crate::recording::{self, WatchRecorder};
-use crate::state::{Mode, SAVED_VERSION, Shared};
+use crate::state::{Mode, SAVED_VERSION, Shared, is_saved_copy};
 use crate::{pods, replay};
 
 type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -25,7 +25,7 @@ type Response = http::Response<Body>;
 
 #[derive(Debug, thiserror::Error)]
 enum Refusal {
-    #[error("no server has responded since the agent started")]
+    #[error("no server responds, so the node runs its saved pods")]
     NoServer,
     #[error("the pod has not been read from the server yet")]
     SavedPod,
@@ -68,23 +68,31 @@ impl Layer {
             return self.forward(Request::from_parts(parts, body)).await;
         }
 
-        let (body, json) = if matches!(call, Call::Token | Call::PodStatus | Call::PodDeletion) {
+        let (body, json) = if matches!(call, Call::Token | Call::PodStatus(_) | Call::PodDeletion) {
             let bytes = body.collect_bytes().await?;
             (bytes.clone().into(), literal_json::from_slice(&bytes)?)
         } else {
             (body, Value::Null)
         };
 
-        // Once the server knows that a pod has ended, its containers are removed and its volumes may move.
-        match call {
-            Call::PodStatus if pods::is_terminal(&json) => self.shared.finish(pods::uid(&json)).await,
+        let mut reported_pod = None;
+        match &call {
+            // Once the server knows that a pod has ended, its containers are removed and its volumes may move.
+            Call::PodStatus(_) if pods::is_terminal(&json) => self.shared.finish(pods::uid(&json)).await,
             Call::PodDeletion => self.shared.flush().await,
+            Call::PodStatus(name) => reported_pod = self.shared.note_report(name, &json)?,
             _ => {}
         }
 
         let mode = *self.shared.mode.subscribe().wait_for(|mode| *mode != Mode::Undecided).await?;
         if mode == Mode::NodeAlone || (mode == Mode::KubeletAlone && self.role == Role::Kubelet) {
-            return Ok(Response::new(self.replay(call, &parts, &json).ok_or(Refusal::NoServer)?));
+            // The kubelet repeats the other reports: it keeps a pod's final status and its containers only until that is
+            // accepted, and does not go back from a server's pod to a saved one.
+            let body = match reported_pod {
+                Some(pod) if is_saved_copy(&json) => Some(whole(replay::patched(pod))),
+                _ => self.replay(call, &parts, &json),
+            };
+            return Ok(Response::new(body.ok_or(Refusal::NoServer)?));
         }
         self.record(call, Request::from_parts(parts, body), &json).await
     }
@@ -100,8 +108,6 @@ impl Layer {
             Call::Watch { .. } => replay::EXPIRED.to_owned(),
             Call::Get => replay::object(shared, request.uri.path())?,
             Call::Token => replay::token(shared, &token_key(request, json), self.clock.now())?,
-            // The kubelet keeps a pod's final status and its containers only until that is accepted.
-            Call::PodStatus if !pods::is_terminal(json) => replay::patch_status(shared, json)?,
             _ => return None,
         };
         Some(whole(text))
@@ -119,7 +125,7 @@ impl Layer {
                 return Ok(Response::new(whole(replay::EXPIRED)));
             }
             // It lacks the changes that only this node has accepted.
-            Call::PodStatus if json["metadata"]["resourceVersion"] == SAVED_VERSION => {
+            Call::PodStatus(_) if is_saved_copy(json) => {
                 return Err(Refusal::SavedPod.into());
             }
             _ => {}
@@ -132,7 +138,13 @@ impl Layer {
             return Ok(response);
         }
 
+        let is_settled = self.shared.state.lock().is_settled;
         match (call, token_key) {
+            (Call::PodStatus(_), _) if !is_settled => {
+                let (response, pod) = read_json(response).await?;
+                recording::record_patched_pod(&self.shared, pod);
+                Ok(response)
+            }
             (Call::List { key, continue_token }, _) if key != ALL_PODS => {
                 let (response, page) = read_json(response).await?;
                 if page.is_object() {

@@ -1,5 +1,7 @@
 //! Rules about the JSON of pods. Pure.
 
+use api_machinery::patch::strategic::{self, PatchError};
+use api_machinery::schema::{Arena, Field, Kind, Node, PatchStrategy};
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -36,23 +38,19 @@ pub(crate) fn is_vital_change(old: &Value, new: &Value) -> bool {
     is_resumed(old) != is_resumed(new) || fields.iter().any(|field| old.pointer(field) != new.pointer(field))
 }
 
-/// Applies the kubelet's strategic merge patch of a status.
-pub(crate) fn patch_status(pod: &mut Value, patch: &Value) {
-    let (old, changes) = (&pod["status"], &patch["status"]);
-    let mut status = api_machinery::patch::merge::apply(old, changes);
-
-    for (list, key) in MERGED_LISTS {
-        let Some(changed_items) = changes[list].as_array() else { continue };
-        let mut items = old.array_field(list).to_vec();
-        for change in changed_items {
-            match items.iter().position(|item| item[key] == change[key]) {
-                Some(index) if change["$patch"] == "delete" => drop(items.remove(index)),
-                None if change["$patch"] == "delete" => {}
-                Some(index) => items[index] = api_machinery::patch::merge::apply(&items[index], change),
-                None => items.push(api_machinery::patch::merge::apply(&Value::Null, change)),
-            }
-        }
-        status[list] = items.into();
+/// Applies the kubelet's strategic merge patch of a pod to its status.
+pub(crate) fn patch_status(status: &Value, patch: &Value) -> Result<Value, PatchError> {
+    // The catalog has this schema too, but loading that would cost each agent about 2 MB.
+    let mut arena = Arena::new();
+    let item = arena.add(Node::of(Kind::Any));
+    let mut fields = Vec::new();
+    for (name, key) in MERGED_LISTS {
+        let mut list = Node::of(Kind::Array(item));
+        list.extra_mut().patch =
+            Some(PatchStrategy { merge: true, retain_keys: false, merge_key: key.to_owned() });
+        fields.push(Field { name: name.to_owned(), node: arena.add(list), required: false });
     }
-    pod["status"] = status;
+
+    let schema = arena.add(Node::of(Kind::Object(fields)));
+    strategic::try_apply(status, &patch["status"], arena.view(schema))
 }

@@ -48,13 +48,21 @@ fn record_list(state: &mut State, boot: &str, key: &str, objects: Objects, revis
     entry.revision = Some(revision);
     entry.replace(key, objects);
 
-    if key == OWN_PODS {
-        state.reported.clear();
-        if state.listed_in_boot != boot {
-            boot.clone_into(&mut state.listed_in_boot);
-            entry.change = Change::Vital;
-        }
+    if key == OWN_PODS && state.listed_in_boot != boot {
+        boot.clone_into(&mut state.listed_in_boot);
+        entry.change = Change::Vital;
     }
+}
+
+/// The kubelet's next patch builds on this response, also if the link drops before the watch delivers the change.
+pub(crate) fn record_patched_pod(shared: &Shared, pod: Value) {
+    shared.update(|state| {
+        let Some(entry) = state.entries.get_mut(OWN_PODS) else { return };
+        if entry.revision.is_some_and(|known| known < revision_of(&pod)) {
+            let (name, json) = reduce(OWN_PODS, pod);
+            entry.set(OWN_PODS, name, Some(json));
+        }
+    });
 }
 
 /// Records the events of one watch.

@@ -30,7 +30,7 @@ fn own_pods(state: &State) -> Option<Vec<Value>> {
     let mut own = state.values(OWN_PODS)?;
     for pod in &mut own {
         if let Some(reported) = state.reported.get(pods::uid(pod)) {
-            pod.clone_from(reported);
+            pod["status"] = reported.clone();
         }
     }
     Some(own)
@@ -41,7 +41,8 @@ fn addressed_pods(shared: &Shared, state: &State) -> Option<Vec<Value>> {
     let mut own = own_pods(state)?;
     for pod in &mut own {
         let uid = pods::uid(pod);
-        if state.finished.contains(uid) || (shared.has_rebooted && !state.reported.contains_key(uid)) {
+        let has_ended = state.finished.contains(uid) || pods::is_terminal(pod);
+        if has_ended || (shared.has_rebooted && !state.reported.contains_key(uid)) {
             pod["status"] = json!({});
         }
     }
@@ -114,28 +115,8 @@ pub(crate) fn token(shared: &Shared, key: &str, now: Timestamp) -> Option<String
     Some(response.to_string())
 }
 
-/// Accepts the kubelet's report on a saved pod, and returns the pod.
-pub(crate) fn patch_status(shared: &Shared, patch: &Value) -> Option<String> {
-    let uid = pods::uid(patch);
-    let (mut pod, has_moved) = shared.update(|state| {
-        let mut pod = own_pods(state)?.into_iter().find(|pod| pods::uid(pod) == uid)?;
-        let old_address = pod["status"]["podIP"].clone();
-        pods::patch_status(&mut pod, patch);
-        state.reported.insert(uid.to_owned(), pod.clone());
-
-        let has_moved = pod["status"]["podIP"] != old_address;
-        Some((pod, has_moved))
-    })?;
-
-    // The kernel's rules are outdated without a boot too, as after `skiff stop`.
-    shared.mode.send_if_modified(|mode| {
-        let needs_rules = has_moved && *mode == Mode::KubeletAlone;
-        if needs_rules {
-            *mode = Mode::NodeAlone;
-        }
-        needs_rules
-    });
-
+/// The response to the kubelet's report on a saved pod.
+pub(crate) fn patched(mut pod: Value) -> String {
     pod["metadata"]["resourceVersion"] = PATCHED_VERSION.into();
-    Some(pod.to_string())
+    pod.to_string()
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::literal_json;
+use api_machinery::patch::strategic::PatchError;
 use api_machinery::value_ext::ValueExt;
 use offload::Mutex;
 use serde_json::Value;
@@ -57,8 +58,12 @@ pub(crate) struct State {
     pub entries: BTreeMap<String, Entry>,
     /// The pages so far of lists that have more, by their key and continue token.
     pub pages: BTreeMap<String, (String, Objects)>,
-    /// The pods whose status the kubelet has reported without a server, by UID.
+    /// The statuses that the kubelet has reported until the node has settled, by the pod's UID.
     pub reported: BTreeMap<String, Value>,
+    /// Whether one of those has another address than the pod had.
+    pub has_moved_pods: bool,
+    /// Whether the start is over. From then on, the components deal with outages themselves.
+    pub is_settled: bool,
     /// The UIDs of pods that have ended, although the server may not know yet.
     pub finished: BTreeSet<String>,
     /// The boot in which a server last listed the node's pods.
@@ -73,6 +78,11 @@ pub(crate) fn parse(json: &str) -> Value {
 
 pub(crate) fn name_of(object: &Value) -> String {
     format!("{}/{}", object.str_at("/metadata/namespace"), object.str_at("/metadata/name"))
+}
+
+/// Of a patch of a pod's status.
+pub(crate) fn is_saved_copy(patch: &Value) -> bool {
+    patch["metadata"]["resourceVersion"] == SAVED_VERSION
 }
 
 /// An object as it is saved: without the fields that change often and that no component needs.
@@ -147,6 +157,12 @@ impl State {
         self.entries.get(OWN_PODS).is_some_and(|entry| entry.revision.is_some())
     }
 
+    /// The pod `NAMESPACE/NAME`, unless it has another UID.
+    pub fn own_pod(&self, name: &str, uid: &str) -> Option<Value> {
+        let pod = parse(self.entries.get(OWN_PODS)?.objects.get(name)?);
+        (pods::uid(&pod) == uid).then_some(pod)
+    }
+
     fn own_pods_where(&self, is_wanted: &dyn Fn(&Value) -> bool) -> Objects {
         let mut objects = self.entries.get(OWN_PODS).map(|entry| entry.objects.clone()).unwrap_or_default();
         objects.retain(|_, json| is_wanted(&parse(json)));
@@ -202,7 +218,8 @@ impl Shared {
             state.entries.insert(key, Entry { objects, ..Entry::default() });
         }
 
-        let mode = if state.resumed_pods().is_empty() { Mode::Connected } else { Mode::Undecided };
+        state.is_settled = state.resumed_pods().is_empty();
+        let mode = if state.is_settled { Mode::Connected } else { Mode::Undecided };
         let (flushes, receiver) = mpsc::unbounded_channel();
         let shared = Self {
             node: node.to_owned(),
@@ -231,6 +248,41 @@ impl Shared {
         });
     }
 
+    /// Notes the kubelet's patch of a status, whether or not a server gets it, and returns the pod as the kubelet sees it.
+    /// `None` if the pod is unknown, or the node has settled.
+    pub fn note_report(&self, name: &str, patch: &Value) -> Result<Option<Value>, PatchError> {
+        let uid = pods::uid(patch);
+        let mut state = self.state.lock();
+        if state.is_settled {
+            return Ok(None);
+        }
+        let Some(mut pod) = state.own_pod(name, uid) else { return Ok(None) };
+
+        // The patch of a saved copy builds on the earlier ones, and any other on what the server has.
+        let old = match state.reported.get(uid) {
+            Some(reported) if is_saved_copy(patch) => reported,
+            _ => &pod["status"],
+        };
+        let new = pods::patch_status(old, patch)?;
+        let has_moved = new["podIP"] != old["podIP"];
+        state.has_moved_pods |= has_moved;
+        state.reported.insert(uid.to_owned(), new.clone());
+        drop(state);
+        self.changes.send_replace(());
+
+        // The kernel's rules are outdated without a boot too, as after `skiff stop`.
+        self.mode.send_if_modified(|mode| {
+            let needs_rules = has_moved && *mode == Mode::KubeletAlone;
+            if needs_rules {
+                *mode = Mode::NodeAlone;
+            }
+            needs_rules
+        });
+
+        pod["status"] = new;
+        Ok(Some(pod))
+    }
+
     /// Returns once a power cut cannot bring the pod back.
     pub async fn finish(&self, uid: &str) {
         self.update(|state| {
@@ -254,7 +306,7 @@ impl Shared {
     /// Erases everything, and records nothing more.
     pub async fn revoke(&self) {
         self.mode.send_replace(Mode::Connected);
-        self.update(|state| *state = State { is_revoked: true, ..State::default() });
+        self.update(|state| *state = State { is_revoked: true, is_settled: true, ..State::default() });
         self.flush().await;
     }
 }

@@ -114,6 +114,11 @@ impl Agent {
         .await
     }
 
+    /// Like `patch`, once the kubelet has read the pod from a server.
+    async fn patch_from_server(&self, status: Value) -> Option<Value> {
+        self.send(Request::patch(STATUS), &json!({"metadata": {"uid": "till"}, "status": status})).await
+    }
+
     async fn stop(self) {
         self.base.shutdown.cancel();
         self.base.tasks.close();
@@ -154,6 +159,50 @@ async fn only_pods_that_ran_return_and_their_reports_never_reach_a_server() {
     assert_eq!(agent.list(PODS).await, Some(Vec::new()));
     agent.stop().await;
     assert_eq!(saved_keys(directory.path()).len(), 2, "only the empty lists of pods and policies");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_link_that_is_up_only_until_the_pods_are_listed_leaves_none_waiting() {
+    let directory = tempfile::tempdir().expect("a directory");
+    Agent::record(directory.path(), &local_server()).await.stop().await;
+
+    let link = local_server();
+    let agent = Agent::start(directory.path(), &link, "second");
+    agent.list(PODS).await.expect("listed");
+    sleep(Duration::from_secs(20)).await;
+
+    // The server gets the new address, and the link drops before it learns that the pod is ready there.
+    let mut moved = pod("till");
+    moved["metadata"]["resourceVersion"] = "10".into();
+    moved["status"]["podIP"] = "10.42.0.7".into();
+    moved["status"]["conditions"][0]["status"] = "False".into();
+    *link.lock() = vec![(STATUS, 200, moved)];
+    agent.patch_from_server(json!({"podIP": "10.42.0.7"})).await.expect("accepted");
+    link.lock().clear();
+    sleep(Duration::from_mins(1)).await;
+
+    assert_eq!(agent.list(SECRET).await.expect("saved").len(), 1);
+    let ready = json!({"conditions": [{"type": "Ready", "status": "True"}]});
+    assert_eq!(agent.patch_from_server(ready.clone()).await, None, "it is still due to the server");
+    let status = &agent.list("/api/v1/pods").await.expect("derived")[0]["status"];
+    assert_eq!((&status["podIP"], &status["conditions"]), (&json!("10.42.0.7"), &ready["conditions"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_has_settled_leaves_an_outage_to_its_components() {
+    for (boot, wait) in [("first", Duration::from_secs(30)), ("second", Duration::from_mins(6))] {
+        let directory = tempfile::tempdir().expect("a directory");
+        Agent::record(directory.path(), &local_server()).await.stop().await;
+
+        let link = local_server();
+        let agent = Agent::start(directory.path(), &link, boot);
+        agent.list(PODS).await.expect("listed");
+        sleep(wait).await;
+
+        link.lock().clear();
+        sleep(Duration::from_mins(1)).await;
+        assert_eq!(agent.list(PODS).await, None, "{boot}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

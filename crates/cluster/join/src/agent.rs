@@ -130,6 +130,8 @@ pub struct LocalNode {
     pub address: std::net::IpAddr,
     /// Its data directory.
     pub data_dir: PathBuf,
+    /// Whether it has work to do without a server, which a wrong clock must not hold up.
+    pub has_offline_pods: bool,
 }
 
 /// The clients and certificates of a node that has joined.
@@ -177,7 +179,7 @@ pub async fn join(
     let client = connect_as(identity.clone(), Component::Kubelet)?;
 
     let network_path = directory.join(NETWORK);
-    let Some(network_pair) = network_certificate(&client, &name, &network_path, base).await? else {
+    let Some(network_pair) = network_certificate(&client, node, &network_path, base).await? else {
         return Ok(None);
     };
     let network_identity = network_pair.identity()?;
@@ -236,15 +238,17 @@ pub async fn join(
 /// kube-proxy's stored certificate, or a new one that the kubelet's `client` requests. `None` if shutdown comes first.
 async fn network_certificate(
     client: &kube::Client,
-    node: &str,
+    node: &LocalNode,
     path: &Path,
     base: &BaseContext,
 ) -> Result<Option<CertificatePair>> {
-    if let Some(pair) = CertificatePair::read(path)?.filter(|pair| is_valid(pair, base)) {
+    if let Some(pair) = CertificatePair::read(path)?
+        && (is_valid(&pair, base) || starts_alone(client, node).await)
+    {
         return Ok(Some(pair));
     }
 
-    let requesting = certificates::request(client, node, &Purpose::Network);
+    let requesting = certificates::request(client, &node.name, &Purpose::Network);
     let Some(pair) = base.shutdown.run_until_cancelled(requesting).await else { return Ok(None) };
     let pair = pair.context("cannot obtain kube-proxy's client certificate")?;
     pair.write(path)?;
@@ -286,6 +290,12 @@ async fn load_or_bootstrap_credentials(
         return join_with_token(server, token, node, false, base).await.context(NodeDeleted);
     };
 
+    let is_own = stored.as_ref().is_some_and(|(pair, _)| is_for_node(pair, &node.name));
+    if is_own && starts_alone(&node_client(server, &node.data_dir)?, node).await {
+        tracing::warn!("{problem}. No server responds, so the node starts with that certificate");
+        return Ok(stored);
+    }
+
     // Without a token, the reason for needing one is the error.
     let token = flags.token()?.context(problem)?;
     let has_joined_before = match stored {
@@ -294,6 +304,12 @@ async fn load_or_bootstrap_credentials(
         None => path.is_present() || authority_path.is_present(),
     };
     join_with_token(server, token, node, has_joined_before, base).await
+}
+
+/// Whether the node keeps a certificate that its clock calls invalid. A machine without a battery gets the time through the
+/// same link as a new certificate, and only servers validate this one.
+async fn starts_alone(client: &kube::Client, node: &LocalNode) -> bool {
+    node.has_offline_pods && revocation::probe(client).await == Response::Missing
 }
 
 /// Whether a server says so of the stored certificate. A node must be able to start while no server responds.
@@ -365,7 +381,7 @@ const NOT_JOINED: &str = "this node has not joined yet; pass --token";
 
 /// Why a stored certificate cannot be used, if it cannot.
 pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &BaseContext) -> Option<String> {
-    if common_name(pair) != Some(format!("system:node:{name}")) {
+    if !is_for_node(pair, name) {
         return Some(format!("this node has not joined as {name:?} yet; pass --token"));
     }
 
@@ -384,6 +400,10 @@ pub(crate) fn certificate_problem(pair: &CertificatePair, name: &str, base: &Bas
         api_machinery::clock::rfc3339(not_after),
         api_machinery::clock::rfc3339(now),
     ))
+}
+
+fn is_for_node(pair: &CertificatePair, name: &str) -> bool {
+    common_name(pair) == Some(format!("system:node:{name}"))
 }
 
 fn common_name(pair: &CertificatePair) -> Option<String> {
@@ -504,6 +524,33 @@ mod tests {
         params.not_after = rcgen::date_time_ymd(2026, 4, 1);
         let certificate = params.self_signed(&key).expect("a certificate").pem();
         CertificatePair { certificate, key: key.serialize_pem() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_wrong_clock_does_not_stop_a_node_with_offline_pods_while_no_server_responds() {
+        let data_dir = tempfile::tempdir().expect("a directory");
+        let directory = data_dir.path().join(PKI_DIR);
+        std::fs::create_dir_all(&directory).expect("created");
+        let stored = pair("a");
+        stored.write(&directory.join(CLIENT)).expect("written");
+        std::fs::write(directory.join(AUTHORITY), &stored.certificate).expect("written");
+
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = format!("https://{}", silent.local_addr().expect("an address"));
+        let base = BaseContext {
+            clock: Clock::simulated(jiff::Timestamp::UNIX_EPOCH),
+            ..BaseContext::new(&tokio_util::sync::CancellationToken::new())
+        };
+        for (name, has_offline_pods, starts) in [("a", true, true), ("a", false, false), ("b", true, false)] {
+            let node = LocalNode {
+                name: name.to_owned(),
+                address: [192, 0, 2, 2].into(),
+                data_dir: data_dir.path().to_owned(),
+                has_offline_pods,
+            };
+            let loaded = load_or_bootstrap_credentials(&server, &JoinFlags::default(), &node, &base).await;
+            assert_eq!(matches!(loaded, Ok(Some(_))), starts, "{name} {has_offline_pods}");
+        }
     }
 
     #[test]

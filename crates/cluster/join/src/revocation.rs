@@ -24,8 +24,10 @@ pub struct NodeDeleted;
 pub(crate) enum Response {
     Accepted,
     Revoked,
-    /// No server has responded, or not about the certificate.
-    Unknown,
+    /// A server has refused the request for another reason.
+    Refused,
+    /// No server has responded, or only with a failure of its own.
+    Missing,
 }
 
 pub(crate) async fn probe(client: &kube::Client) -> Response {
@@ -43,7 +45,8 @@ pub(crate) async fn probe(client: &kube::Client) -> Response {
         {
             Response::Revoked
         }
-        _ => Response::Unknown,
+        Ok(Err(kube::Error::Api(status))) if status.code < 500 => Response::Refused,
+        _ => Response::Missing,
     }
 }
 
@@ -76,7 +79,7 @@ pub async fn wait_until_revoked(client: &kube::Client, can_join: bool) -> Revoke
                     return Revoked::WhileRunning;
                 }
             }
-            Response::Unknown => {}
+            Response::Refused | Response::Missing => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -335,6 +335,7 @@ async fn join_server(
         name: flags.node.name()?,
         address: flags.node.address(),
         data_dir: flags.node.data_dir.clone(),
+        has_offline_pods: flags.node.offline_pods,
     };
     let Some(joined) = join::agent::join(server, &flags.join, &node, base).await? else {
         return Ok(None);

@@ -143,7 +143,7 @@ impl Archive {
     }
 
     fn open_verified_blob(&self, descriptor: &Descriptor) -> Result<FileRange> {
-        let blob = self.open_member(&format!("blobs/sha256/{}", descriptor.digest.hex()))?;
+        let blob = self.open_member(&blob_path(descriptor))?;
         if blob.size() != descriptor.size {
             return Err(descriptor.size_mismatch());
         }
@@ -204,6 +204,14 @@ impl Archive {
         Ok(Selection { images, skipped })
     }
 
+    /// Docker and containerd save an image's whole index, but only the platforms that they have pulled.
+    fn select_saved(&self, architecture: &str, entries: &[Descriptor], depth: u64) -> Result<Descriptor> {
+        let mut saved = entries.to_vec();
+        saved.retain(|entry| self.members.contains_key(Path::new(&blob_path(entry))));
+        // Without any, the archive is incomplete, which reading the entry reports.
+        select_for(architecture, if saved.is_empty() { entries } else { &saved }, depth).cloned()
+    }
+
     fn read_oci_image(
         &mut self,
         entries: &[Descriptor],
@@ -211,12 +219,12 @@ impl Archive {
         default_repository: &str,
     ) -> Result<ArchivedImage> {
         let mut depth = 0;
-        let mut descriptor = select_for(architecture, entries, depth)?.clone();
+        let mut descriptor = self.select_saved(architecture, entries, depth)?;
         let name = annotated_name(&descriptor, default_repository);
         let manifest = loop {
             depth += 1;
             match Document::parse(&read_document(self.open_verified_blob(&descriptor)?)?)? {
-                Document::Index(entries) => descriptor = select_for(architecture, &entries, depth)?.clone(),
+                Document::Index(entries) => descriptor = self.select_saved(architecture, &entries, depth)?,
                 Document::Manifest(manifest) => break manifest,
             }
         };
@@ -233,6 +241,10 @@ impl Archive {
                 .collect::<Result<_>>()?,
         })
     }
+}
+
+fn blob_path(descriptor: &Descriptor) -> String {
+    format!("blobs/sha256/{}", descriptor.digest.hex())
 }
 
 /// The name that `ctr images import` gives an entry of `index.json`.

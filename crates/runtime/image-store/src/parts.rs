@@ -16,6 +16,7 @@ use crate::file_range::FileRange;
 use crate::manifest::{ImageConfig, no_matching_platform};
 use crate::platform::Platform;
 use crate::reference::{Reference, Version};
+use crate::tar_reader::TarReader;
 
 /// Stands in for the repository of an image that has only a tag.
 const NO_REPOSITORY: &str = "unnamed.invalid/image";
@@ -40,6 +41,16 @@ pub struct LayerBlob {
     pub size: u64,
     /// The size of the uncompressed tar.
     pub tar_size: u64,
+    /// The number of files, directories and links in it.
+    #[serde(default)]
+    pub entry_count: u64,
+}
+
+impl LayerBlob {
+    /// The most disk space that it takes once unpacked. A small file has 1 KiB in a tar, and a block of 4 KiB on a disk.
+    pub fn unpacked_size(&self) -> u64 {
+        self.tar_size.saturating_add(self.entry_count.saturating_mul(3 << 10))
+    }
 }
 
 impl ImageParts {
@@ -115,12 +126,7 @@ impl SourceArchive {
     pub fn select(&mut self, architecture: &str) -> Result<SourceImages> {
         let selection = self.0.select(architecture, NO_REPOSITORY)?;
         let mut found = SourceImages::default();
-        for (name, error) in selection.skipped {
-            // Attestations have no name, and signatures are no images.
-            if matches!(error, Error::NoMatchingPlatform { .. }) && Digest::parse(&name).is_err() {
-                found.unsuitable.push((name, error));
-            }
-        }
+        found.unsuitable.extend(selection.skipped.into_iter().filter(|(name, _)| !is_attachment(name)));
 
         for image in merge_names(selection.images) {
             let names: Vec<_> =
@@ -141,6 +147,11 @@ impl SourceArchive {
         }
         Ok(found)
     }
+}
+
+/// Attestations have no name. Signatures and the like have the digest of their image as a tag, as in `sha256-HEX.sig`.
+fn is_attachment(name: &str) -> bool {
+    Digest::parse(name).is_ok() || name.contains(":sha256-")
 }
 
 fn is_tag(name: &Reference) -> bool {
@@ -169,18 +180,14 @@ fn merge_names(images: Vec<ArchivedImage>) -> Vec<ArchivedImage> {
 fn verify(image: ArchivedImage, names: Vec<String>) -> Result<SourceImage> {
     let mut layers = Vec::new();
     for (id, content) in image.config.layers.iter().zip(&image.layers) {
-        let (diff_id, tar_size) = measure_tar(content.clone()).map_err(Error::Archive)?;
+        let (diff_id, blob) = measure(content).map_err(Error::Archive)?;
         if diff_id != id.diff_id {
             return Err(Error::DiffIdMismatch {
                 expected: id.diff_id.to_string(),
                 actual: diff_id.to_string(),
             });
         }
-        layers.push(LayerBlob {
-            digest: content.digest().map_err(Error::Archive)?,
-            size: content.size(),
-            tar_size,
-        });
+        layers.push(blob);
     }
 
     let config = String::from_utf8(image.config.bytes);
@@ -188,12 +195,22 @@ fn verify(image: ArchivedImage, names: Vec<String>) -> Result<SourceImage> {
     Ok(SourceImage { parts: ImageParts { names, config, layers }, contents: image.layers })
 }
 
-fn measure_tar(mut blob: FileRange) -> io::Result<(Digest, u64)> {
+/// Also returns the layer's diff ID.
+fn measure(content: &FileRange) -> io::Result<(Digest, LayerBlob)> {
     let cancel = CancellationToken::new();
-    let mut tar = decompress(&mut blob, &cancel)?;
+    let mut file = content.clone();
+    let mut tar = decompress(&mut file, &cancel)?.take(u64::MAX);
     let mut hashed = DigestReader::new(&mut tar);
-    let size = io::copy(&mut hashed, &mut io::sink())?;
-    Ok((hashed.finish()?, size))
+
+    let mut reader = TarReader::new(&mut hashed);
+    let mut entry_count = 0;
+    while reader.next_entry()?.is_some() {
+        entry_count += 1;
+    }
+
+    let diff_id = hashed.finish()?;
+    let tar_size = u64::MAX - tar.limit();
+    Ok((diff_id, LayerBlob { digest: content.digest()?, size: content.size(), tar_size, entry_count }))
 }
 
 /// Decompresses gzip or zstd in memory, and fails beyond `limit` bytes.

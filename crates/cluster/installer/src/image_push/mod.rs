@@ -47,7 +47,7 @@ pub async fn push(archive: PathBuf, flags: TargetFlags, client: kube::Client) ->
     let failed = on_each_node(&links, &|link| Box::pin(transfer::push_images(link, &source))).await;
     ensure!(
         failed.is_empty(),
-        "the push failed on {} of {} nodes: {}; the same command resumes it",
+        "the push failed on {} of {} nodes: {}; they keep what they have received for the next push",
         failed.len(),
         links.len(),
         failed.join(", ")

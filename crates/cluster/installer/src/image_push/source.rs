@@ -6,14 +6,17 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use api_machinery::entropy::Entropy;
-use kubelet::image_push::{SourceArchive, SourceImages};
+use kubelet::image_push::{SourceArchive, SourceError, SourceImages};
 use offload::fs::File;
 use small_code::spawn_blocking;
 use tokio::sync::Mutex;
 
+type Selected = Result<Arc<SourceImages>, Arc<SourceError>>;
+
 struct Contents {
     archive: SourceArchive,
-    by_architecture: BTreeMap<String, Arc<SourceImages>>,
+    /// A failure is kept too, or each node would have the archive verified again.
+    by_architecture: BTreeMap<String, Selected>,
 }
 
 pub struct Source(Arc<Mutex<Contents>>);
@@ -36,17 +39,19 @@ impl Source {
 
     pub async fn images_for(&self, architecture: String) -> Result<Arc<SourceImages>> {
         let mut contents = self.0.clone().lock_owned().await;
-        if let Some(images) = contents.by_architecture.get(&architecture) {
-            return Ok(images.clone());
-        }
-
-        let selecting = spawn_blocking(move || -> Result<Arc<SourceImages>> {
-            let images = Arc::new(contents.archive.select(&architecture)?);
-            if contents.by_architecture.is_empty() {
-                warn_of_latest(&images);
+        let selecting = spawn_blocking(move || -> Selected {
+            if let Some(selected) = contents.by_architecture.get(&architecture) {
+                return selected.clone();
             }
-            contents.by_architecture.insert(architecture, images.clone());
-            Ok(images)
+
+            let selected = contents.archive.select(&architecture).map(Arc::new).map_err(Arc::new);
+            if let Ok(images) = &selected
+                && contents.by_architecture.values().all(Result::is_err)
+            {
+                warn_of_latest(images);
+            }
+            contents.by_architecture.insert(architecture, selected.clone());
+            selected
         });
         selecting.await?.context("cannot use the archive")
     }

@@ -71,7 +71,7 @@ impl LayerLoader {
                 format!("labels.\"{DIFF_ID_LABEL}\"==\"{diff_id}\""),
             ];
             let contents = self.client.list_content(filters).await?;
-            found.push(contents.iter().find_map(|content| as_layer(content, blob.tar_size)));
+            found.push(contents.iter().find_map(|content| as_layer(content, blob)));
         }
         Ok(found)
     }
@@ -157,11 +157,11 @@ impl LayerLoader {
     }
 }
 
-fn as_layer(content: &ContentInfo, tar_size: u64) -> Option<LayerBlob> {
+fn as_layer(content: &ContentInfo, pushed: &LayerBlob) -> Option<LayerBlob> {
     Some(LayerBlob {
         digest: Digest::parse(&content.digest).ok()?,
         size: content.size.try_into().ok()?,
-        tar_size,
+        ..*pushed
     })
 }
 

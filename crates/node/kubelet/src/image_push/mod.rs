@@ -9,6 +9,7 @@ pub mod protocol;
 mod receiver;
 mod uploads;
 
+pub use image_store::Error as SourceError;
 pub use image_store::parts::{SourceArchive, SourceImage, SourceImages};
 
 pub use self::receiver::ImageReceiver;

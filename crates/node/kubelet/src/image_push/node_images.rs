@@ -142,8 +142,10 @@ fn find_missing(
 
         let to_come = blob.size.saturating_sub(received.unwrap_or(0));
         let copy = if keeps_blobs { blob.size } else { 0 };
-        needed_bytes = [to_come, copy, blob.tar_size].into_iter().fold(needed_bytes, u64::saturating_add);
+        needed_bytes =
+            [to_come, copy, blob.unpacked_size()].into_iter().fold(needed_bytes, u64::saturating_add);
     }
+    uploads.check_inodes(lacking.iter().map(|(_, blob)| blob.entry_count).fold(0, u64::saturating_add))?;
     uploads.reserve(needed_bytes, &Vec::from_iter(lacking.iter().map(|(_, blob)| blob.clone())))?;
 
     if missing.is_empty() {

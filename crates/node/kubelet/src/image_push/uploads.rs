@@ -21,7 +21,7 @@ const RESUME_PERIOD: Duration = Duration::from_hours(24);
 /// After this long, it gives way to a push that needs its space.
 const IDLE_PERIOD: Duration = Duration::from_mins(10);
 const MAX_FILES: usize = 1024;
-/// What a push leaves free. By default, a node evicts pods below 5%.
+/// What a push leaves free, of bytes and of inodes. By default, a node evicts pods below 5%.
 const FREE_PERCENT: u64 = 6;
 
 #[derive(Clone, Debug)]
@@ -105,11 +105,28 @@ impl Uploads {
         self.remove_older_than(if is_full { Duration::ZERO } else { RESUME_PERIOD }, &[])
     }
 
+    /// Fails unless so many files fit.
+    pub fn check_inodes(&self, count: u64) -> Result<()> {
+        let disk = self.disk()?;
+        let usable = disk.inodes_free.saturating_sub(disk.inodes / 100 * FREE_PERCENT);
+        ensure!(
+            disk.inodes == 0 || count <= usable,
+            "its disk is too full: {} needs {} more inodes, so that {FREE_PERCENT}% stay free",
+            self.directory.display(),
+            count - usable
+        );
+        Ok(())
+    }
+
+    fn disk(&self) -> Result<Disk> {
+        host::files::create_dir_if_missing(&self.directory, 0o700)
+            .and_then(|()| host::system::disk(&self.directory))
+            .with_context(|| format!("failed to use {}", self.directory.display()))
+    }
+
     fn check_space(&self, bytes: u64) -> Result<()> {
         let directory = self.directory.display();
-        let disk = host::files::create_dir_if_missing(&self.directory, 0o700)
-            .and_then(|()| host::system::disk(&self.directory));
-        let usable = usable_bytes(&disk.with_context(|| format!("failed to use {directory}"))?);
+        let usable = usable_bytes(&self.disk()?);
         ensure!(
             bytes <= usable,
             "its disk is too full: {directory} needs {} MB more, so that {FREE_PERCENT}% stay free",
@@ -151,7 +168,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let uploads = Uploads::of(&PushedImages::of(directory.path()));
         let size = content.len() as u64;
-        (directory, uploads, LayerBlob { digest: Digest::of(content), size, tar_size: size })
+        (directory, uploads, LayerBlob { digest: Digest::of(content), size, tar_size: size, entry_count: 0 })
     }
 
     #[test]

@@ -353,6 +353,9 @@ fn a_full_disk_is_reported(site: &Site<'_>) {
     let output = site.fails(&format!("push {large}"), "shop: failed: a.test/large:1: its disk is too full");
     assert_shows(&output, "skiff-node: has a.test/large:1");
     assert_eq!(site.shop.inside(&format!("ls {uploads}")), "");
+
+    site.shop.inside(&format!("mount -o remount,size=100m,nr_inodes=1 {uploads}"));
+    site.fails(&format!("push {large} --node shop"), "its disk is too full…needs 1 more inodes");
     site.shop.inside(&format!("umount {uploads}"));
 }
 

@@ -20,6 +20,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that has not settled waits for a server that has responded before. Its link may only be busy.
 const LOSS_DELAY: Duration = Duration::from_secs(30);
+/// How long the network waits for the kubelet's reports to reach a server that is back. Their backoff is up to 10 s.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(15);
 const SETTLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// After this long with a server, the node settles although some pods are not ready.
 const SETTLE_TIMEOUT: Duration = Duration::from_mins(5);
@@ -47,18 +49,19 @@ async fn settle(layer: &Layer, events: &Recorder) {
             reached.await;
             (connected_at, was_caught_up) = (Instant::now(), false);
         }
-        shared.mode.send_replace(Mode::Connected);
+        connect(shared).await;
         delay = LOSS_DELAY;
 
         // Between two checks, the server has the time to send the new endpoints.
         let is_overdue = connected_at.elapsed() >= SETTLE_TIMEOUT && shared.state.lock().has_current_pods();
-        if is_overdue || (was_caught_up && is_caught_up(shared)) {
+        let is_caught_up = server_knowledge(shared) == Knowledge::AllReady;
+        if is_overdue || (was_caught_up && is_caught_up) {
             let mut state = shared.state.lock();
             state.is_settled = true;
             state.reported.clear();
             return;
         }
-        was_caught_up = is_caught_up(shared);
+        was_caught_up = is_caught_up;
         sleep(SETTLE_CHECK_INTERVAL).await;
 
         if shared.state.lock().has_current_pods()
@@ -67,6 +70,20 @@ async fn settle(layer: &Layer, events: &Recorder) {
             report_reconnection(shared, events, &since);
         }
     }
+}
+
+/// The kubelet goes first, so that Services keep working.
+async fn connect(shared: &Shared) {
+    if *shared.mode.borrow() == Mode::NodeAlone {
+        shared.mode.send_replace(Mode::NetworkAlone);
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        while server_knowledge(shared) == Knowledge::Outdated && Instant::now() < deadline {
+            sleep(PROBE_INTERVAL).await;
+        }
+        // The server's controller updates the endpoints meanwhile.
+        sleep(PROBE_INTERVAL).await;
+    }
+    shared.mode.send_replace(Mode::Connected);
 }
 
 fn report_reconnection(shared: &Shared, events: &Recorder, since: &str) {
@@ -90,17 +107,37 @@ fn go_alone(shared: &Shared) -> bool {
     true
 }
 
-/// Whether a server has all pods as ready, at the addresses that they have now.
-fn is_caught_up(shared: &Shared) -> bool {
+/// How much a server knows of the pods.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Knowledge {
+    /// It does not know that a pod is ready, or at which address.
+    Outdated,
+    /// It knows the ready pods, and others are not ready.
+    Current,
+    AllReady,
+}
+
+fn server_knowledge(shared: &Shared) -> Knowledge {
     let state = shared.state.lock();
-    let is_current = |known: Value| {
-        let Some(status) = state.reported.get(pods::uid(&known)) else {
-            return !shared.has_rebooted && pods::is_ready(&known);
+    if !state.has_current_pods() {
+        return Knowledge::Outdated;
+    }
+
+    let knowledge_of = |known: Value| {
+        let actual = match state.reported.get(pods::uid(&known)) {
+            Some(status) => json!({"status": status}),
+            None if shared.has_rebooted => Value::Null,
+            None => known.clone(),
         };
-        let has_same_address = status["podIP"] == known["status"]["podIP"];
-        has_same_address && pods::is_ready(&known) && pods::is_ready(&json!({"status": status}))
+        if !pods::is_ready(&actual) {
+            Knowledge::Current
+        } else if pods::is_ready(&known) && known["status"]["podIP"] == actual["status"]["podIP"] {
+            Knowledge::AllReady
+        } else {
+            Knowledge::Outdated
+        }
     };
-    state.has_current_pods() && state.resumed_pods().values().map(|json| parse(json)).all(is_current)
+    state.resumed_pods().values().map(|json| knowledge_of(parse(json))).min().unwrap_or(Knowledge::AllReady)
 }
 
 /// A list needs a quorum. A refusal counts as a response: a node that a server rejects must not run pods on its own.

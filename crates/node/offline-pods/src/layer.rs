@@ -85,7 +85,7 @@ impl Layer {
         }
 
         let mode = *self.shared.mode.subscribe().wait_for(|mode| *mode != Mode::Undecided).await?;
-        if mode == Mode::NodeAlone || (mode == Mode::KubeletAlone && self.role == Role::Kubelet) {
+        if mode.is_alone(self.role) {
             // The kubelet repeats the other reports: it keeps a pod's final status and its containers only until that is
             // accepted, and does not go back from a server's pod to a saved one.
             let body = match reported_pod {
@@ -102,7 +102,8 @@ impl Layer {
         let text = match call {
             Call::List { key, .. } => replay::list(shared, &key)?,
             Call::Watch { key, from, .. } if from == SAVED_VERSION => {
-                let frames = replay::watch(shared.clone(), key).map(|events| Ok(Frame::data(events)));
+                let frames =
+                    replay::watch(shared.clone(), key, self.role).map(|events| Ok(Frame::data(events)));
                 return Some(StreamBody::new(frames).boxed_unsync());
             }
             Call::Watch { .. } => replay::EXPIRED.to_owned(),

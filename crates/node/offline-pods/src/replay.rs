@@ -9,8 +9,8 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::files::Objects;
-use crate::keys::{self, ALL_PODS, OWN_PODS, SERVICES, SLICES};
-use crate::state::{Mode, SAVED_VERSION, Shared, State, name_of};
+use crate::keys::{self, ALL_PODS, OWN_PODS, Role, SERVICES, SLICES};
+use crate::state::{SAVED_VERSION, Shared, State, name_of};
 use crate::{endpoints, needs, pods};
 
 /// Ends a watch, so that its informer lists again.
@@ -70,13 +70,13 @@ pub(crate) fn list(shared: &Shared, key: &str) -> Option<String> {
     Some(format!(r#"{{"metadata":{{"resourceVersion":"{SAVED_VERSION}"}},"items":[{items}]}}"#))
 }
 
-/// The changes of a list until a server is back. Objects are neither added nor removed meanwhile.
-pub(crate) fn watch(shared: Arc<Shared>, key: String) -> impl Stream<Item = Bytes> + Send {
+/// The changes of a list until a server is back. Objects that are removed meanwhile go at the next list.
+pub(crate) fn watch(shared: Arc<Shared>, key: String, role: Role) -> impl Stream<Item = Bytes> + Send {
     let mut changes = shared.changes.subscribe();
     // The list may have changed since the informer has read it.
     changes.mark_changed();
 
-    stream::unfold(Some((shared, key, changes, Objects::new())), |watch| async move {
+    stream::unfold(Some((shared, key, changes, Objects::new())), move |watch| async move {
         let (shared, key, mut changes, sent) = watch?;
         let is_derived = matches!(key.as_str(), OWN_PODS | ALL_PODS | SLICES);
         let mut mode = shared.mode.subscribe();
@@ -87,7 +87,7 @@ pub(crate) fn watch(shared: Arc<Shared>, key: String) -> impl Stream<Item = Byte
         };
         let is_changed = tokio::select! {
             biased;
-            _ = mode.wait_for(|mode| *mode == Mode::Connected) => false,
+            _ = mode.wait_for(|mode| !mode.is_alone(role)) => false,
             outcome = changed, if is_derived => outcome.is_ok(),
         };
 

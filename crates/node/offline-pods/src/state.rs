@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::files::{Objects, Record};
-use crate::keys::{self, OWN_PODS};
+use crate::keys::{self, OWN_PODS, Role};
 use crate::needs::Needs;
 use crate::pods;
 
@@ -31,7 +31,19 @@ pub(crate) enum Mode {
     KubeletAlone,
     /// All components are served from the records.
     NodeAlone,
+    /// A server is back, and its endpoints are outdated until it has the kubelet's reports.
+    NetworkAlone,
     Connected,
+}
+
+impl Mode {
+    /// Whether a client is served from the records.
+    pub fn is_alone(self, role: Role) -> bool {
+        matches!(
+            (self, role),
+            (Mode::NodeAlone, _) | (Mode::KubeletAlone, Role::Kubelet) | (Mode::NetworkAlone, Role::Network)
+        )
+    }
 }
 
 /// How an entry differs from its file.

@@ -189,6 +189,34 @@ async fn a_link_that_is_up_only_until_the_pods_are_listed_leaves_none_waiting() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_network_follows_a_server_only_once_that_has_the_new_addresses() {
+    let directory = tempfile::tempdir().expect("a directory");
+    Agent::record(directory.path(), &local_server()).await.stop().await;
+
+    let link = Server::default();
+    let agent = Agent::start(directory.path(), &link, "second");
+    agent.patch(json!({"podIP": "10.42.0.7"})).await.expect("accepted");
+    let read_pod = async || {
+        let request = Request::get("/api/v1/pods").header(api_machinery::unreadable::HEADER, "true");
+        let text = agent.clients.network.request_text(request.body(Vec::new()).expect("a request")).await;
+        crate::state::parse(&text.expect("listed"))["items"][0].take()
+    };
+
+    *link.lock() = vec![("/api/v1/pods", 200, list(&[pod("till")]))];
+    sleep(Duration::from_secs(2)).await;
+    agent.list(PODS).await.expect("listed");
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(read_pod().await["status"]["podIP"], "10.42.0.7");
+
+    let mut moved = pod("till");
+    moved["status"]["podIP"] = "10.42.0.7".into();
+    *link.lock() = vec![("/api/v1/pods", 200, list(&[moved.clone()]))];
+    agent.list(PODS).await.expect("listed");
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(read_pod().await, moved);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_node_that_has_settled_leaves_an_outage_to_its_components() {
     for (boot, wait) in [("first", Duration::from_secs(30)), ("second", Duration::from_mins(6))] {
         let directory = tempfile::tempdir().expect("a directory");

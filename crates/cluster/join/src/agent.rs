@@ -535,7 +535,7 @@ mod tests {
         stored.write(&directory.join(CLIENT)).expect("written");
         std::fs::write(directory.join(AUTHORITY), &stored.certificate).expect("written");
 
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let silent = test_support::bind_tcp_blocking("127.0.0.1:0").expect("a port");
         let server = format!("https://{}", silent.local_addr().expect("an address"));
         let base = BaseContext {
             clock: Clock::simulated(jiff::Timestamp::UNIX_EPOCH),

@@ -25,6 +25,8 @@ pub struct Link<'a> {
     /// When the first of the latest run of requests failed.
     failing_since: Cell<Option<Instant>>,
     reported_at: Cell<Instant>,
+    /// Apart from the progress, which a link that keeps dropping would otherwise hide.
+    retry_reported_at: Cell<Instant>,
     /// The bodies that have reached the node.
     sent_bytes: Cell<u64>,
 }
@@ -37,13 +39,13 @@ impl fmt::Display for Link<'_> {
 
 impl<'a> Link<'a> {
     pub fn new(client: &'a Client, machine: Machine, timeout: Duration) -> Self {
-        let reported_at = Cell::new(Instant::now());
         Link {
             client,
             machine,
             timeout,
             failing_since: Cell::new(None),
-            reported_at,
+            reported_at: Cell::new(Instant::now()),
+            retry_reported_at: Cell::new(Instant::now()),
             sent_bytes: Cell::new(0),
         }
     }
@@ -59,8 +61,12 @@ impl<'a> Link<'a> {
 
     /// Prints a line, unless one was printed lately.
     pub fn report(&self, line: fmt::Arguments<'_>) {
-        if self.reported_at.get().elapsed() >= REPORT_INTERVAL {
-            self.reported_at.set(Instant::now());
+        self.print_if_due(&self.reported_at, line);
+    }
+
+    fn print_if_due(&self, printed_at: &Cell<Instant>, line: fmt::Arguments<'_>) {
+        if printed_at.get().elapsed() >= REPORT_INTERVAL {
+            printed_at.set(Instant::now());
             eprintln!("{self}: {line}");
         }
     }
@@ -86,7 +92,7 @@ impl<'a> Link<'a> {
         let since = self.failing_since.get().unwrap_or_else(Instant::now);
         self.failing_since.set(Some(since));
         ensure!(since.elapsed() < self.timeout, "it could not be reached for {:?}: {message}", self.timeout);
-        self.report(format_args!("retrying: {message}"));
+        self.print_if_due(&self.retry_reported_at, format_args!("retrying: {message}"));
         tokio::time::sleep(POLL_INTERVAL).await;
         Ok(None)
     }

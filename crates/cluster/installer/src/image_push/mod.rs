@@ -5,6 +5,7 @@ mod link;
 mod source;
 mod transfer;
 
+use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -61,7 +62,8 @@ pub async fn unpush(images: Vec<String>, flags: TargetFlags, client: kube::Clien
     let links = connect(&client, &flags).await?;
     let names: Vec<_> = images.iter().map(|name| full_image_name(name)).collect();
 
-    let failed = on_each_node(&links, &|link| Box::pin(remove_images(link, &names))).await;
+    let unknown = RefCell::new(names.clone());
+    let failed = on_each_node(&links, &|link| Box::pin(remove_images(link, &names, &unknown))).await;
     ensure!(
         failed.is_empty(),
         "the removal failed on {} of {} nodes: {}",
@@ -69,18 +71,27 @@ pub async fn unpush(images: Vec<String>, flags: TargetFlags, client: kube::Clien
         links.len(),
         failed.join(", ")
     );
+
+    // After a typo, the image that was meant is still there.
+    let unknown = unknown.into_inner();
+    ensure!(unknown.is_empty(), "none of these nodes has {}", escape(&unknown.join(", ")));
     Ok(())
 }
 
-async fn remove_images(link: &Link<'_>, names: &[String]) -> Result<()> {
+/// Takes the names that the node had out of `unknown`.
+async fn remove_images(link: &Link<'_>, names: &[String], unknown: &RefCell<Vec<String>>) -> Result<()> {
     link.read_architecture().await?;
     let Progress::Removed(removed) = link.run(&Task::Remove(names.to_vec())).await? else {
         bail!("invalid response");
     };
 
     for (position, name) in names.iter().enumerate() {
-        let outcome = if removed.contains(&position) { "removed" } else { "does not have" };
-        println!("{link}: {outcome} {}", escape(name));
+        if removed.contains(&position) {
+            unknown.borrow_mut().retain(|other| other != name);
+            println!("{link}: removed {}", escape(name));
+        } else {
+            println!("{link}: does not have {}", escape(name));
+        }
     }
     Ok(())
 }

@@ -259,6 +259,7 @@ fn a_pushed_image_is_removed(site: &Site<'_>) {
     let output = site.succeeds("unpush a.test/left:1 a.test/left:2", "shop: removed a.test/left:1");
     assert_shows(&output, "skiff-node: does not have a.test/left:1");
     assert!(!site.on_shop("list").contains("a.test/left"));
+    site.fails("unpush a.test/left:1", "none of these nodes has a.test/left:1");
 }
 
 fn the_newest_version_keeps_a_tag(site: &Site<'_>) {

@@ -8,6 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use small_code::StableSort;
+use x509_parser::extensions::GeneralName;
+use x509_parser::pem::Pem;
 
 const DAY: i64 = 24 * 3600;
 /// Traefik renews so long before the end, and checks daily.
@@ -16,6 +18,25 @@ const RENEWAL_SECONDS: i64 = 30 * DAY;
 const OVERDUE_SECONDS: i64 = 25 * DAY;
 /// The most that are kept, which fit into a Secret. Those of hosts that no Ingress has go first.
 const MAX_CERTIFICATES: usize = 120;
+
+fn first_in_chain(base64: &str) -> Option<Pem> {
+    let pem = STANDARD.decode(base64).ok()?;
+    Some(x509_parser::pem::parse_x509_pem(&pem).ok()?.1)
+}
+
+/// The names for which a chain in Base64 is valid. `None` if it is invalid, and then Traefik does not serve it.
+pub fn dns_names(base64: &str) -> Option<Vec<String>> {
+    let first = first_in_chain(base64)?;
+    let certificate = first.parse_x509().ok()?;
+
+    let mut names = Vec::new();
+    for name in &certificate.subject_alternative_name().ok()??.value.general_names {
+        if let GeneralName::DNSName(host) = name {
+            names.push(host.to_ascii_lowercase());
+        }
+    }
+    Some(names)
+}
 
 /// When a certificate is valid, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,8 +47,7 @@ pub struct Validity {
 
 impl Validity {
     fn of(entry: &Value) -> Option<Validity> {
-        let pem = STANDARD.decode(entry.str_field("certificate")).ok()?;
-        let (_, first) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
+        let first = first_in_chain(entry.str_field("certificate"))?;
         let certificate = first.parse_x509().ok()?;
         let validity = certificate.validity();
         Some(Validity { start: validity.not_before.timestamp(), end: validity.not_after.timestamp() })

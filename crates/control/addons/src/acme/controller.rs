@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,7 +15,6 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 use small_code::StableSort;
@@ -21,8 +22,10 @@ use tokio::time::{Instant, sleep, timeout};
 use transport::retry::Backoff;
 
 use super::certificates::Certificates;
-use super::{Config, FILE, SECRET, SECRET_KEY, VOLUME, hosts};
+use super::ingresses::{self, Ingress};
+use super::{Config, FILE, SECRET, SECRET_KEY, hosts, workload};
 use crate::api::ObjectClient;
+use crate::helm::watches;
 
 /// The name of its Lease, and the source of its events.
 pub const NAME: &str = "skiff-acme";
@@ -47,12 +50,19 @@ const MAX_QUOTED_BYTES: usize = 600;
 
 /// Runs until shutdown. `kubeconfig` is an administrator's, since a client in the server's process cannot exec.
 pub async fn run(context: Context, config: Config, kubeconfig: PathBuf) {
+    let have_ingresses_changed = Arc::new(AtomicBool::new(false));
+    let changed = have_ingresses_changed.clone();
+    let informer = watches::watch(&context, "networking.k8s.io/v1", "ingresses", None);
+    informer.on_change(move |_| changed.store(true, Ordering::Relaxed));
+
     let mut controller = Controller {
         client: ObjectClient::with_manager(context.client.clone(), NAME),
         events: Recorder::new(&context, NAME, None),
         context: context.clone(),
         config,
         kubeconfig,
+        have_ingresses_changed,
+        ingresses: None,
         attempt: None,
         missing_since: BTreeMap::new(),
         reported: BTreeMap::new(),
@@ -91,21 +101,22 @@ struct Controller {
     kubeconfig: PathBuf,
     client: ObjectClient,
     events: Recorder,
+    have_ingresses_changed: Arc<AtomicBool>,
+    /// With when they were read.
+    ingresses: Option<(Instant, Arc<[Ingress]>)>,
     attempt: Option<Attempt>,
     missing_since: BTreeMap<String, Instant>,
     /// By an Ingress's UID: its last event's reason, and when that was recorded.
     reported: BTreeMap<String, (&'static str, Instant)>,
 }
 
-struct Ingress {
-    reference: ObjectReference,
-    hosts: Vec<String>,
-}
-
 impl Controller {
     async fn reconcile(&mut self) -> Result<()> {
-        let ingresses = self.list_ingresses().await?;
+        let pods = self.client.list(PODS, POD_LABELS).await?;
+        self.withdraw_from_service(&pods).await;
+
         let (version, mut saved) = self.read_secret().await?;
+        let ingresses = self.current_ingresses(&saved).await?;
 
         // New hosts must not displace those that work.
         let all = BTreeSet::from_iter(ingresses.iter().flat_map(|ingress| &ingress.hosts));
@@ -113,7 +124,7 @@ impl Controller {
         all.stable_sort_by_key(|host| saved.validity(host).is_none());
         let wanted = BTreeSet::from_iter(all.into_iter().take(MAX_HOSTS).cloned());
 
-        let pod = self.find_pod().await?;
+        let pod = self.find_pod(pods);
         let outcome = match &pod {
             Some(pod) => self.deal_with_pod(pod, &wanted, version, &mut saved).await,
             None => Ok(()),
@@ -122,26 +133,30 @@ impl Controller {
         outcome
     }
 
-    async fn list_ingresses(&self) -> Result<Vec<Ingress>> {
-        let mut ingresses = Vec::new();
-        let mut pages = self.client.pages("/apis/networking.k8s.io/v1/ingresses", "");
-        while let Some(page) = pages.next().await? {
-            for ingress in &page {
-                let reference = ObjectReference {
-                    api_version: Some("networking.k8s.io/v1".to_owned()),
-                    kind: Some("Ingress".to_owned()),
-                    namespace: Some(meta::namespace(ingress).to_owned()),
-                    name: Some(meta::name(ingress).to_owned()),
-                    uid: Some(meta::uid(ingress).to_owned()),
-                    ..ObjectReference::default()
-                };
-                ingresses.push(Ingress {
-                    reference,
-                    hosts: hosts::of_ingress(ingress).into_iter().map(str::to_owned).collect(),
-                });
+    /// Reads them again after a change, and from time to time for the Secrets that they name.
+    async fn current_ingresses(&mut self, saved: &Certificates) -> Result<Arc<[Ingress]>> {
+        let has_changed = self.have_ingresses_changed.swap(false, Ordering::Relaxed);
+        let known = self.ingresses.take().filter(|(at, _)| !has_changed && at.elapsed() < REPEAT_INTERVAL);
+        let current = match known {
+            Some(known) => known,
+            None => (Instant::now(), ingresses::read(&self.client, saved).await?.into()),
+        };
+        Ok(self.ingresses.insert(current).1.clone())
+    }
+
+    /// The Service also has the pods that are not ready. One on a lost node is never removed, and would get half of all connections.
+    async fn withdraw_from_service(&self, pods: &[Value]) {
+        let patch = json!({"metadata": {"labels": {"app.kubernetes.io/instance": null}}});
+        for pod in pods.iter().filter(|pod| meta::is_deleting(pod) && workload::is_applied_to(&pod["spec"])) {
+            let name = meta::name(pod);
+            if let Err(error) = self.client.merge_patch(&format!("{PODS}/{name}"), &patch).await {
+                tracing::warn!(
+                    error = format!("{error:#}"),
+                    pod = name,
+                    "failed to take a terminating pod out of Traefik's Service"
+                );
             }
         }
-        Ok(ingresses)
     }
 
     /// Its resourceVersion, if it exists, and its content. An invalid one is replaced by what the pod has.
@@ -158,19 +173,19 @@ impl Controller {
     }
 
     /// The ready pod that has this server's resolver.
-    async fn find_pod(&self) -> Result<Option<Value>> {
+    fn find_pod(&self, pods: Vec<Value>) -> Option<Value> {
         let flag = format!("--certificatesresolvers.{}.", self.config.resolver());
         let is_suitable = |pod: &Value| {
             let is_ready = |condition: &Value| condition["type"] == "Ready" && condition["status"] == "True";
             !meta::is_deleting(pod)
                 && pod.array_at("/status/conditions").iter().any(is_ready)
-                && pod.array_at("/spec/volumes").iter().any(|volume| volume["name"] == VOLUME)
+                && workload::is_applied_to(&pod["spec"])
                 && pod["spec"]["containers"][0]
                     .array_field("args")
                     .iter()
                     .any(|one| one.str_or_empty().starts_with(&flag))
         };
-        Ok(self.client.list(PODS, POD_LABELS).await?.into_iter().find(is_suitable))
+        pods.into_iter().find(is_suitable)
     }
 
     async fn deal_with_pod(
@@ -366,7 +381,7 @@ impl Controller {
         // A line of the access log may have the host too, and anybody's text.
         let provider = format!("{}.acme", self.config.resolver());
         let mut lines = log.as_deref().unwrap_or_default().lines();
-        match lines.rfind(|line| line.contains(host) && line.contains(&provider)) {
+        match lines.rfind(|line| hosts::is_named_in(line, host) && line.contains(&provider)) {
             Some(line) => format!("Traefik says: {}", &line[..line.floor_char_boundary(MAX_QUOTED_BYTES)]),
             None => "the end of Traefik's log does not name it".to_owned(),
         }

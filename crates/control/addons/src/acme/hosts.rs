@@ -31,18 +31,28 @@ fn is_public(host: &str) -> bool {
         && host.rsplit_once('.').is_some_and(|(_, ending)| !PRIVATE_ENDINGS.contains(&ending))
 }
 
-fn is_covered_by(pattern: &Value, host: &str) -> bool {
-    *pattern == host
-        || host.split_once('.').is_some_and(|(_, domain)| *pattern == format!("*.{domain}").as_str())
+pub fn is_covered_by(pattern: &str, host: &str) -> bool {
+    match pattern.strip_prefix("*.") {
+        Some(domain) => host.split_once('.').is_some_and(|(_, parent)| parent == domain),
+        None => pattern == host,
+    }
+}
+
+/// Whether a line of a log has this host, and not only one that ends or begins like it.
+pub fn is_named_in(line: &str, host: &str) -> bool {
+    let mut words = line.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-.".contains(letter));
+    words.any(|word| word.trim_end_matches('.') == host)
+}
+
+pub fn is_for_traefik(ingress: &Value) -> bool {
+    let class = ingress["spec"]["ingressClassName"].as_str();
+    class.or(meta::annotation(ingress, "kubernetes.io/ingress.class")).is_none_or(|class| class == CLASS)
 }
 
 pub fn of_ingress(ingress: &Value) -> BTreeSet<&str> {
-    let class = ingress["spec"]["ingressClassName"]
-        .as_str()
-        .or(meta::annotation(ingress, "kubernetes.io/ingress.class"));
     let is_declined =
         meta::annotation(ingress, ANNOTATION).is_some_and(|value| value.trim().eq_ignore_ascii_case("false"));
-    if class.is_some_and(|class| class != CLASS) || is_declined {
+    if !is_for_traefik(ingress) || is_declined {
         return BTreeSet::new();
     }
 
@@ -52,7 +62,9 @@ pub fn of_ingress(ingress: &Value) -> BTreeSet<&str> {
     );
     let has_own = |host: &str| {
         let mut lists = own.iter().map(|tls| tls.array_field("hosts"));
-        lists.any(|hosts| hosts.is_empty() || hosts.iter().any(|pattern| is_covered_by(pattern, host)))
+        lists.any(|hosts| {
+            hosts.is_empty() || hosts.iter().any(|pattern| is_covered_by(pattern.str_or_empty(), host))
+        })
     };
 
     let hosts = ingress.array_at("/spec/rules").iter().map(|rule| rule.str_field("host"));
@@ -64,6 +76,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_error_of_a_subdomain_is_not_that_of_its_parent() {
+        let line = r#"ERR Unable to obtain a certificate domains=["shop.example.com"]"#;
+        assert_eq!(["shop.example.com", "example.com"].map(|host| is_named_in(line, host)), [true, false]);
+    }
 
     #[test]
     fn only_public_names_without_a_certificate_of_their_own_get_one() {

@@ -13,6 +13,11 @@ fn push(list: &mut Value, item: Value) {
     }
 }
 
+/// Whether a pod's spec has been through [`apply`].
+pub fn is_applied_to(pod: &Value) -> bool {
+    pod.array_field("volumes").iter().any(|volume| volume["name"] == VOLUME)
+}
+
 /// Changes nothing if the values of the HelmChartConfig rule it out.
 pub fn apply(config: &Config, objects: &mut [Value]) -> Result<()> {
     const ONE_POD: &str = "--acme-email needs a Deployment with one replica, since a challenge must reach the pod that expects it";

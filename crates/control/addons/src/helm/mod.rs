@@ -22,7 +22,7 @@ mod release;
 mod report;
 mod set_values;
 pub(crate) mod values;
-mod watches;
+pub(crate) mod watches;
 mod workspace;
 
 use std::path::PathBuf;

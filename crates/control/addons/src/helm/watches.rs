@@ -98,7 +98,12 @@ fn chart_of_job(job: &ObjectMeta) -> Option<ObjectKey> {
     (is_in_workspace && has_label).then_some(key)
 }
 
-fn watch(context: &Context, api_version: &str, plural: &str, label: Option<&str>) -> Informer<Watched> {
+pub(crate) fn watch(
+    context: &Context,
+    api_version: &str,
+    plural: &str,
+    label: Option<&str>,
+) -> Informer<Watched> {
     let (group, version) = api_version.split_once('/').unwrap_or_default();
     let resource = ApiResource {
         group: group.to_owned(),

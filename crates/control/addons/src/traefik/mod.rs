@@ -344,6 +344,9 @@ impl Traefik {
         if let Some(config) = &self.acme
             && let Err(error) = acme::workload::apply(config, &mut configured.objects)
         {
+            // Without its certificates, Traefik would present its self-signed one for every host.
+            let live = self.workload.as_ref().map(|workload| &workload["spec"]["template"]["spec"]);
+            ensure!(!live.is_some_and(acme::workload::is_applied_to), "Traefik is left unchanged: {error}");
             configured.problems.push(error.to_string());
         }
 

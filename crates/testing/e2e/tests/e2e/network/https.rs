@@ -69,19 +69,48 @@ fn certificates_are_issued_renewed_kept_and_missed() {
         repository = repository().display()
     ));
 
+    // Traefik requests no certificate for a name that it has from another Ingress.
+    server.run(
+        "openssl req -x509 -days 300 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=own \
+           -addext 'subjectAltName=DNS:*.own.example.com' -keyout own.key -out own.crt
+         skiff kubectl create secret tls own --key own.key --cert own.crt
+         skiff kubectl create ingress own --rule 'a.own.example.com/*=shop:80,tls=own'
+         skiff kubectl create ingress covered --rule 'b.own.example.com/*=shop:80'",
+    );
+
     follow(&hosts, "docs/workloads/https.md", "Turn it on");
     until(60, "the certificate is served", || served(&network).is_some());
     let first = served(&network);
     server.wait_for("skiff why -A", "No problems found");
 
+    let requested = server.run("skiff kubectl get ingressroute traefik-acme -n kube-system -o yaml");
+    assert!(!requested.contains("own.example.com"), "{requested}");
+
     let saved = || server.run("skiff kubectl get secret traefik-acme -n kube-system -o jsonpath={.data}");
     let delete_pod = "skiff kubectl delete pod -n kube-system -l app.kubernetes.io/name=traefik";
     let before = saved();
-    server.run(delete_pod);
+
+    // With a finalizer, the old pod stays as one on a lost node does.
+    let old = server.run("skiff kubectl get pod -n kube-system -l app.kubernetes.io/name=traefik -o name");
+    let set_finalizers = |list: &str| {
+        server.run(&format!(r#"skiff kubectl patch -n kube-system {old} --type merge -p '{{"metadata": {{"finalizers": {list}}}}}'"#))
+    };
+    set_finalizers(r#"["example.com/lost"]"#);
+    server.run(&format!("{delete_pod} --wait=false"));
+    until(60, "the Service no longer selects the old pod", || {
+        !server.run("skiff kubectl get pod -n kube-system -l app.kubernetes.io/instance=traefik-kube-system -o name").contains(&old)
+    });
+    set_finalizers("[]");
     until(120, "a renewed certificate is served and saved", || {
         served(&network).is_some_and(|now| Some(now) != first) && saved() != before
     });
     let renewed = served(&network);
+
+    // Values that rule ACME out must not take the certificates away.
+    server.run("echo '    deployment: {replicas: 2}' >>/var/lib/skiff/server/manifests/pebble.yaml");
+    server.wait_for("skiff why -n kube-system", "Traefik is left unchanged");
+    assert_eq!(served(&network), renewed);
+    server.run("sed -i /replicas/d /var/lib/skiff/server/manifests/pebble.yaml");
 
     // Without the CA, only the snapshot can bring it back.
     network.kill_nine("pebble -config");

@@ -3,7 +3,7 @@ groups:
   - name: skiff
     rules:
       - alert: SkiffComponentDown
-        expr: up == 0
+        expr: up{job=~"apiserver|kube-scheduler|kube-controller-manager|kube-proxy|kubelet"} == 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -8,9 +8,8 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use clap::{Args, Subcommand};
 use datastore::Datastore;
-use kube::Client;
 use notify::notifier;
-use notify::watchdog::Watchdog;
+use notify::watchdog::{Api, Watchdog};
 use small_code::SpawnBoxedInSet;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -51,30 +50,31 @@ pub async fn run(flags: NotifyCommandFlags) -> Result<()> {
 /// A server's notifications. Its watchdog runs for as long as this exists.
 pub struct Notifications {
     config: notify::Config,
-    client: watch::Sender<Option<Client>>,
+    api: watch::Sender<Option<Api>>,
     _watchdog: JoinSet<()>,
 }
 
 impl Notifications {
     /// Comes before the wait for a quorum, which may never end.
     pub fn watch_store(config: notify::Config, data_dir: &Path) -> Notifications {
-        let (client, started) = watch::channel(None);
+        let (api, started) = watch::channel(None);
         let watchdog = Watchdog {
             config: config.clone(),
             file: data_dir.join(RECORD),
-            client: started,
+            api: started,
             clock: Clock::system(),
             entropy: Entropy::from_os(),
         };
 
         let mut tasks = JoinSet::new();
         tasks.spawn_boxed(watchdog.run());
-        Notifications { config, client, _watchdog: tasks }
+        Notifications { config, api, _watchdog: tasks }
     }
 
     /// Starts what needs the API. Of the servers that have a receiver, one examines the cluster.
     pub fn start(&self, context: Context, datastore: &Datastore, components: &mut JoinSet<Result<()>>) {
-        self.client.send_replace(Some(context.client.clone()));
+        self.api
+            .send_replace(Some(Api { client: context.client.clone(), has_election: datastore.is_shared() }));
 
         let testing = notify::test_message::serve(context.clone(), self.config.clone());
         let shutdown = context.shutdown.clone();

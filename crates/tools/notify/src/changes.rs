@@ -57,8 +57,9 @@ pub async fn watch(client: &Client, changed: &Mutex<BTreeSet<String>>) {
             let mut note = |Change { object }| {
                 changed.lock().insert(object.involved_object.unwrap_or(object.metadata).namespace);
             };
-            if let Err(error) = follow(client, collection, accept, &mut note).await {
-                tracing::debug!(%error, collection, "a watch for notifications has failed");
+            match follow(client, collection, accept, &mut note).await {
+                Ok(()) => backoff.reset(),
+                Err(error) => tracing::debug!(%error, collection, "a watch for notifications has failed"),
             }
             backoff.wait().await;
         }

@@ -1,6 +1,6 @@
 //! Joins the latest examinations of all namespaces by root cause, and applies silences. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use jiff::civil::Date;
@@ -20,10 +20,23 @@ struct Effect {
     affected: Vec<(ObjectName, Severity)>,
 }
 
+/// Why a namespace could not be examined.
+#[derive(Debug, thiserror::Error)]
+pub enum ExaminationError {
+    #[error(transparent)]
+    Failed(#[from] why::Error),
+    #[error("the examination timed out")]
+    TimedOut,
+    #[error("the examination has panicked")]
+    Panicked,
+}
+
 struct Scope {
     at: Instant,
-    /// Without its problems, which are in `effects`.
-    examination: Result<Examination, String>,
+    /// Without its problems, which are in `effects`, and its silences.
+    examination: Result<Examination, ExaminationError>,
+    /// From the last examination that has succeeded.
+    silences: BTreeMap<ObjectName, String>,
     effects: BTreeMap<RootCause, Effect>,
 }
 
@@ -32,8 +45,8 @@ struct Scope {
 pub struct Findings {
     /// The empty name stands for the objects without a namespace.
     scopes: BTreeMap<String, Scope>,
-    /// `None` until they have been listed.
-    namespaces: Option<(BTreeSet<String>, Instant)>,
+    /// Each with its silence. `None` until they have been listed.
+    namespaces: Option<(BTreeMap<String, Option<String>>, Instant)>,
 }
 
 /// The cause for a namespace that cannot be examined. Silence would pass for health.
@@ -59,12 +72,17 @@ fn silences(value: &str, now: Timestamp) -> Option<bool> {
 }
 
 impl Findings {
-    pub fn set_namespaces(&mut self, names: BTreeSet<String>, at: Instant) {
-        self.scopes.retain(|name, _| name.is_empty() || names.contains(name));
-        self.namespaces = Some((names, at));
+    pub fn set_namespaces(&mut self, silences: BTreeMap<String, Option<String>>, at: Instant) {
+        self.scopes.retain(|name, _| name.is_empty() || silences.contains_key(name));
+        self.namespaces = Some((silences, at));
     }
 
-    pub fn record(&mut self, namespace: &str, mut examination: Result<Examination, String>, at: Instant) {
+    pub fn record(
+        &mut self,
+        namespace: &str,
+        mut examination: Result<Examination, ExaminationError>,
+        at: Instant,
+    ) {
         let mut effects = BTreeMap::<RootCause, Effect>::new();
         let problems =
             examination.as_mut().map(|found| std::mem::take(&mut found.problems)).unwrap_or_default();
@@ -87,7 +105,12 @@ impl Findings {
                 Effect { affected: vec![(object, Severity::Problem)], ..Effect::default() },
             );
         }
-        self.scopes.insert(namespace.to_owned(), Scope { at, examination, effects });
+
+        let silences = match &mut examination {
+            Ok(found) => std::mem::take(&mut found.silences),
+            Err(_) => self.scopes.remove(namespace).map(|earlier| earlier.silences).unwrap_or_default(),
+        };
+        self.scopes.insert(namespace.to_owned(), Scope { at, examination, silences, effects });
     }
 
     /// Each cause with each namespace in which it shows.
@@ -103,10 +126,9 @@ impl Findings {
 
     /// The values of the annotation on an object and on its namespace.
     fn annotations(&self, object: &ObjectName) -> impl Iterator<Item = &String> {
-        let namespace = ObjectName::new("Namespace", "", &object.namespace);
-        [object.clone(), namespace].into_iter().filter_map(|object| {
-            self.scopes.get(&object.namespace)?.examination.as_ref().ok()?.silences.get(&object)
-        })
+        let own = self.scopes.get(&object.namespace).and_then(|scope| scope.silences.get(object));
+        let of_namespace = self.namespaces.as_ref().and_then(|(all, _)| all.get(&object.namespace)?.as_ref());
+        [own, of_namespace].into_iter().flatten()
     }
 
     fn is_silenced(&self, object: &ObjectName, now: Timestamp) -> bool {
@@ -133,9 +155,9 @@ impl Findings {
     }
 
     /// If the cause is that a namespace cannot be examined, the error.
-    pub fn failure<'a>(&'a self, cause: &'a RootCause) -> Option<&'a str> {
+    pub fn failure<'a>(&'a self, cause: &'a RootCause) -> Option<&'a ExaminationError> {
         let (scope, _) = self.effects(cause).next()?;
-        scope.examination.as_ref().err().map(String::as_str)
+        scope.examination.as_ref().err()
     }
 
     /// `open` is the cause's incident, which names the objects that must be seen well for it to end.
@@ -155,19 +177,33 @@ impl Findings {
             };
         }
 
-        let affected = open.map_or(&[][..], |incident| &incident.affected);
-        let times = affected.iter().chain([&cause.object]).map(|object| self.last_seen_well(object, cause));
+        // A missing ConfigMap shows in the objects that need it, whether or not all ConfigMaps could be listed.
+        let witnesses = match open {
+            Some(open) if !open.affected.is_empty() => &open.affected[..],
+            _ => std::slice::from_ref(&cause.object),
+        };
+        if !witnesses.iter().all(|object| self.is_covered(object)) {
+            return Observation::Unknown;
+        }
+
+        let times = witnesses.iter().chain([&cause.object]).map(|object| self.last_seen_well(object, cause));
         match times.min().flatten() {
             Some(at) => Observation::Absent { at },
             None => Observation::Unknown,
         }
     }
 
+    /// Whether the latest examination of its namespace, if there is one, has not left it out.
+    fn is_covered(&self, object: &ObjectName) -> bool {
+        let scope = self.scopes.get(&object.namespace);
+        scope.is_none_or(|scope| scope.examination.as_ref().is_ok_and(|found| found.covers(object)))
+    }
+
     /// When an examination would last have shown this cause in this object. `None` if the latest would not.
     fn last_seen_well(&self, object: &ObjectName, cause: &RootCause) -> Option<Instant> {
         let Some(scope) = self.scopes.get(&object.namespace) else {
             let (namespaces, listed) = self.namespaces.as_ref()?;
-            return (!object.namespace.is_empty() && !namespaces.contains(&object.namespace))
+            return (!object.namespace.is_empty() && !namespaces.contains_key(&object.namespace))
                 .then_some(*listed);
         };
 
@@ -177,7 +213,7 @@ impl Findings {
                 (other.object != *object || other.is_unready_node())
                     && effect.affected.iter().any(|(affected, _)| affected == object)
             });
-        (scope.examination.as_ref().ok()?.covers(object) && !is_hidden).then_some(scope.at)
+        (scope.examination.is_ok() && !is_hidden).then_some(scope.at)
     }
 }
 
@@ -217,16 +253,29 @@ mod tests {
         };
         assert!(!is_absent(&findings));
 
-        findings.set_namespaces(["shop".to_owned()].into(), at);
+        findings.set_namespaces([("shop".to_owned(), None)].into(), at);
         assert!(!is_absent(&findings));
         findings.record("shop", Ok(Examination::default()), at);
         assert!(is_absent(&findings));
 
-        findings.record("shop", Err("too large".to_owned()), at);
+        findings.record("shop", Err(ExaminationError::TimedOut), at);
         assert!(!is_absent(&findings));
-        assert_eq!(findings.failure(&blindness("shop")), Some("too large"));
+        assert!(matches!(findings.failure(&blindness("shop")), Some(ExaminationError::TimedOut)));
 
-        findings.set_namespaces(BTreeSet::new(), at);
+        findings.set_namespaces(BTreeMap::new(), at);
         assert!(is_absent(&findings));
+    }
+
+    #[test]
+    fn a_failed_examination_lifts_no_silence() {
+        let (node, pod) = (ObjectName::new("Node", "", "a"), ObjectName::new("Pod", "shop", "a"));
+        let mut examination = Examination::default();
+        examination.silences.insert(node.clone(), "true".to_owned());
+
+        let mut findings = Findings::default();
+        findings.set_namespaces([("shop".to_owned(), Some("true".to_owned()))].into(), Instant::now());
+        findings.record("", Ok(examination), Instant::now());
+        findings.record("", Err(ExaminationError::TimedOut), Instant::now());
+        assert!([node, pod].iter().all(|object| findings.is_silenced(object, Timestamp::UNIX_EPOCH)));
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
-use api_client::events::Recorder;
+use api_client::events::{EventType, Recorder, node_reference};
 use api_client::problem::ProblemReporter;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
@@ -16,8 +16,8 @@ use store::Store;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use why::{Examination, ObjectName, RootCause};
 
-use crate::findings::Findings;
-use crate::incidents::{Due, Incident, Observation, Severity};
+use crate::findings::{ExaminationError, Findings};
+use crate::incidents::{Due, Incident, MAX_OPEN_IN_NAMESPACE, Observation, Severity};
 use crate::journal::Journal;
 use crate::outbox::Outbox;
 use crate::schedule::{Schedule, Urgency};
@@ -29,9 +29,6 @@ pub const NAME: &str = "skiff-notifier";
 /// With its title and times, this fits into a message of ntfy or Slack.
 const MAX_TEXT_BYTES: usize = 3000;
 const MAX_AFFECTED: usize = 10;
-/// The most open incidents in one namespace, and in all. Outages and the cluster's own problems may have twice as many.
-const MAX_OPEN_IN_NAMESPACE: usize = 20;
-const MAX_OPEN: usize = 100;
 const EXAMINATION_TIMEOUT: Duration = Duration::from_mins(2);
 const REDACTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// At shutdown, a message on its way gets so long to be recorded, or the next leader would repeat it.
@@ -119,13 +116,27 @@ struct Notifier {
 impl Notifier {
     async fn run(&mut self, changed: &Mutex<BTreeSet<String>>) {
         let Context { shutdown, .. } = self.context.clone();
-        let server = &self.settings.config.server;
+        let server = self.settings.config.server.clone();
         let events = Recorder::new(&self.context, NAME, Some(server.clone()));
-        let failures = ProblemReporter::new(&self.context, events, server, why::NOTIFICATIONS_FAILED);
+        let failures =
+            ProblemReporter::new(&self.context, events.clone(), &server, why::NOTIFICATIONS_FAILED);
 
+        let mut has_backlog = self.outbox.next_attempt().is_some();
         while shutdown.run_until_cancelled(self.wait_and_examine(changed)).await.is_some() {
             self.outbox.advance().await;
             failures.set(self.outbox.lasting_failure());
+
+            // The URL is corrected with a restart, so the warning is that of an earlier process.
+            if has_backlog && self.outbox.next_attempt().is_none() {
+                has_backlog = false;
+                let reason = why::NOTIFICATIONS_FAILED.resolved_reason;
+                events.event(
+                    &node_reference(&server),
+                    EventType::Normal,
+                    reason,
+                    "The messages that waited were sent",
+                );
+            }
         }
     }
 
@@ -170,16 +181,20 @@ impl Notifier {
         if namespace.is_empty()
             && let Err(error) = self.list_namespaces().await
         {
-            outcome = Err(error.to_string());
+            outcome = Err(error.into());
         }
 
-        tracing::debug!(namespace, ?busy_time, error = outcome.as_ref().err(), "examined for notifications");
+        let error = outcome.as_ref().err().map(ToString::to_string);
+        tracing::debug!(namespace, ?busy_time, error, "examined for notifications");
         self.schedule.note_examined(&namespace, busy_time, Instant::now());
         self.findings.record(&namespace, outcome, Instant::now());
     }
 
     /// Decoding a large namespace would hold up the requests that share a worker with it.
-    async fn examine_off_workers(&self, namespace: String) -> (Result<Examination, String>, Duration) {
+    async fn examine_off_workers(
+        &self,
+        namespace: String,
+    ) -> (Result<Examination, ExaminationError>, Duration) {
         let Context { client, shutdown, .. } = self.context.clone();
         let max_bytes = self.settings.max_bytes;
         let runtime = tokio::runtime::Handle::current();
@@ -188,20 +203,25 @@ impl Notifier {
             runtime.block_on(why::with_busy_time(async {
                 let limited = timeout(EXAMINATION_TIMEOUT, why::examine(&client, &namespace, max_bytes));
                 match shutdown.run_until_cancelled(limited).await {
-                    Some(Ok(outcome)) => outcome.map_err(|error| error.to_string()),
-                    Some(Err(_)) | None => Err("the examination timed out".to_owned()),
+                    Some(Ok(outcome)) => outcome.map_err(ExaminationError::Failed),
+                    Some(Err(_)) | None => Err(ExaminationError::TimedOut),
                 }
             }))
         });
-        examining.await.unwrap_or_else(|_| (Err("the examination has panicked".to_owned()), Duration::ZERO))
+        examining.await.unwrap_or((Err(ExaminationError::Panicked), Duration::ZERO))
     }
 
     async fn list_namespaces(&mut self) -> Result<(), why::Error> {
         let list = why::list_metadata(&self.context.client, "/api/v1/namespaces").await?;
-        let names: BTreeSet<String> =
-            list.array_field("items").iter().map(|item| meta::name(item).to_owned()).collect_btree();
+        let mut silences = BTreeMap::new();
+        for item in list.array_field("items") {
+            let silence = meta::annotation(item, why::SILENCE_ANNOTATION).map(str::to_owned);
+            silences.insert(meta::name(item).to_owned(), silence);
+        }
+
+        let names: BTreeSet<String> = silences.keys().cloned().collect_btree();
         self.schedule.set_namespaces(&names, Instant::now());
-        self.findings.set_namespaces(names, Instant::now());
+        self.findings.set_namespaces(silences, Instant::now());
         Ok(())
     }
 
@@ -216,7 +236,9 @@ impl Notifier {
         for cause in causes {
             let observation = self.findings.observe(&cause, self.outbox.incidents.find_open(&cause), now);
             match self.outbox.incidents.observe(&cause, observation, now) {
-                Some(due) if self.is_within_limits(&cause, due) => self.report(cause, due).await,
+                Some(due) if self.outbox.incidents.has_capacity_for(&cause, due.severity) => {
+                    self.report(cause, due).await
+                }
                 Some(_) => self.overflow += 1,
                 None => {}
             }
@@ -238,18 +260,6 @@ impl Notifier {
             );
             self.outbox.incidents.report(self.new_incident(overflow(), due, text));
         }
-    }
-
-    /// Keeps one team's problems from crowding out the others'.
-    fn is_within_limits(&self, cause: &RootCause, due: Due) -> bool {
-        let incidents = &self.outbox.incidents;
-        let namespace = &cause.object.namespace;
-        let factor = if due.severity == Severity::Outage || namespace.is_empty() { 2 } else { 1 };
-
-        let neighbours = incidents.open().filter(|open| open.cause.object.namespace == *namespace).count();
-        let has_capacity = neighbours < MAX_OPEN_IN_NAMESPACE * factor
-            && (namespace.is_empty() || incidents.open().count() < MAX_OPEN * factor);
-        has_capacity || incidents.find_open(cause).is_some()
     }
 
     fn new_incident(&self, cause: RootCause, due: Due, text: String) -> Incident {

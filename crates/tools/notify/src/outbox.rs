@@ -68,7 +68,7 @@ impl Outbox {
 
     /// When [`Self::advance`] has a message to send.
     pub fn next_attempt(&self) -> Option<Instant> {
-        self.incidents.next_message().map(|_| self.not_before)
+        self.incidents.next_message(0).map(|_| self.not_before)
     }
 
     /// Stores what has changed, and sends a message if one is due. A crash between its acceptance and the next write repeats it.
@@ -79,7 +79,11 @@ impl Outbox {
             return;
         }
 
-        let outcome = match self.incidents.next_message() {
+        let rejections = match &self.failure {
+            Some((count, error)) if error.may_be_due_to_message() => *count as usize,
+            _ => 0,
+        };
+        let outcome = match self.incidents.next_message(rejections) {
             Some((incident, status)) => self.deliver(incident.clone(), status).await,
             None if self.receiver.format.needs_repetition() && Instant::now() >= self.next_repetition => {
                 self.repeat_open().await

@@ -29,6 +29,19 @@ pub enum SendError {
     Invalid(#[from] http::Error),
 }
 
+impl SendError {
+    /// Whether another message may be accepted. A firewall can object to a line of a log.
+    pub fn may_be_due_to_message(&self) -> bool {
+        match self {
+            SendError::Unreachable { .. } => false,
+            SendError::Refused { status, .. } => {
+                status.is_client_error() && *status != StatusCode::TOO_MANY_REQUESTS
+            }
+            SendError::Invalid(_) => true,
+        }
+    }
+}
+
 fn hint(status: StatusCode) -> &'static str {
     match status.as_u16() {
         300..400 => "; redirects are not followed, so set the URL to which it leads",

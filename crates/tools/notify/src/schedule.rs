@@ -55,8 +55,14 @@ impl Schedule {
 
     /// The namespace whose turn comes first, and when. Those that `urgencies` lacks are quiet.
     pub fn next(&self, urgencies: &BTreeMap<String, Urgency>) -> Option<(Instant, &str)> {
+        // The list of namespaces shows that the problems of a deleted one stay away.
+        let unlisted =
+            urgencies.iter().filter(|(name, _)| name.is_empty() || !self.entries.contains_key(*name));
+        let of_cluster = unlisted.map(|(_, urgency)| *urgency).min();
+
         let turns = self.entries.iter().map(|(name, entry)| {
-            let known = urgencies.get(name).copied().unwrap_or(Urgency::Quiet);
+            let known = if name.is_empty() { of_cluster } else { urgencies.get(name).copied() };
+            let known = known.unwrap_or(Urgency::Quiet);
             let urgency = if entry.has_changed { Urgency::Changing } else { known };
             ((entry.examined + self.interval * urgency as u32).max(entry.not_before), name.as_str())
         });
@@ -101,6 +107,17 @@ mod tests {
     #[test]
     fn an_idle_namespace_is_examined_every_ten_minutes() {
         assert_eq!(examinations(&["idle"])["idle"], 6);
+    }
+
+    #[test]
+    fn the_end_of_a_problem_in_a_deleted_namespace_is_not_delayed() {
+        let (now, interval) = (Instant::now(), Duration::from_secs(30));
+        let mut schedule = Schedule::new(interval, now);
+        schedule.note_examined("", Duration::ZERO, now);
+        assert_eq!(
+            schedule.next(&[("gone".to_owned(), Urgency::Changing)].into()),
+            Some((now + interval, ""))
+        );
     }
 
     #[test]

@@ -132,8 +132,9 @@ async fn watch_requests(client: &Client, names: mpsc::Sender<String>) {
                 tracing::warn!("skipping a test message, since others are waiting");
             }
         };
-        if let Err(error) = changes::follow(client, &collection, "application/json", &mut pass_on).await {
-            tracing::debug!(%error, "the watch for test messages has failed");
+        match changes::follow(client, &collection, "application/json", &mut pass_on).await {
+            Ok(()) => backoff.reset(),
+            Err(error) => tracing::debug!(%error, "the watch for test messages has failed"),
         }
         backoff.wait().await;
     }

@@ -1,10 +1,11 @@
-//! Each server's watch over its own store. It needs neither a quorum nor a leader, and runs while the server waits for one.
+//! Each server's watch over its own store, and over the election of the notifier. It needs neither a quorum nor a leader, and runs while the server waits for one.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
+use api_machinery::meta;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use kube::Client;
@@ -12,12 +13,41 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use why::{Explanation, ObjectName, RootCause};
 
-use crate::Config;
 use crate::incidents::{Incident, Observation, Severity};
 use crate::journal::Journal;
 use crate::outbox::Outbox;
+use crate::{Config, notifier};
 
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Twice the time after which another server takes the Lease over.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(30);
+const NO_LEADER: &str = "No server can renew its Lease, so no other problem is sent, and the controllers may have stopped. \
+    The usual cause is an admission webhook that is down.\n-> To see the problems: skiff why -A\n";
+
+/// The API of a server that has started.
+#[derive(Clone)]
+pub struct Api {
+    /// Its client.
+    pub client: Client,
+    /// Whether the notifier needs a Lease.
+    pub has_election: bool,
+}
+
+/// The version of a Lease, and when it was first seen. The clocks of servers need not agree.
+#[derive(Default)]
+struct Renewal(Option<(String, Instant)>);
+
+impl Renewal {
+    fn is_overdue(&mut self, version: String, now: Instant) -> bool {
+        match &self.0 {
+            Some((known, since)) if *known == version => now.duration_since(*since) > RENEWAL_TIMEOUT,
+            _ => {
+                self.0 = Some((version, now));
+                false
+            }
+        }
+    }
+}
 
 /// A server's watchdog.
 pub struct Watchdog {
@@ -26,7 +56,7 @@ pub struct Watchdog {
     /// Where it records what it has sent.
     pub file: PathBuf,
     /// The server's own API, once that has started.
-    pub client: watch::Receiver<Option<Client>>,
+    pub api: watch::Receiver<Option<Api>>,
     /// The time.
     pub clock: Clock,
     /// For the IDs of messages.
@@ -44,7 +74,7 @@ impl Watchdog {
 
     /// `None` if the store works.
     async fn store_failure(&self) -> Option<Explanation> {
-        let Some(client) = self.client.borrow().clone() else {
+        let Some(Api { client, .. }) = self.api.borrow().clone() else {
             return why::silent_store("has had no quorum since this server started");
         };
         match timeout(HEALTH_TIMEOUT, why::read_health(&client)).await {
@@ -54,9 +84,46 @@ impl Watchdog {
         }
     }
 
+    /// That of the notifier's Lease, which is empty if it does not exist. `None` if it is not needed, or unknown.
+    async fn lease_version(&self) -> Option<String> {
+        let Api { client, .. } = self.api.borrow().clone().filter(|api| api.has_election)?;
+        let path = format!("/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/{}", notifier::NAME);
+        match timeout(HEALTH_TIMEOUT, why::read_json(&client, &path)).await.ok()? {
+            Ok(lease) => Some(meta::resource_version(&lease).to_owned()),
+            Err(error) if error.is_not_found() => Some(String::new()),
+            Err(error) => {
+                tracing::debug!(%error, "failed to read the notifier's Lease");
+                None
+            }
+        }
+    }
+
+    fn cause(&self, topic: &str) -> RootCause {
+        RootCause { object: ObjectName::new("Server", "", &self.config.server), topic: topic.to_owned() }
+    }
+
+    /// `failure` is the text of the message, if there is something to tell.
+    fn observe(&self, outbox: &mut Outbox, topic: &str, failure: Option<String>, at: Instant) {
+        let cause = self.cause(topic);
+        let observation = match failure {
+            Some(_) => Observation::Present { severity: Severity::Outage, at },
+            None => Observation::Absent { at },
+        };
+        if let (Some(due), Some(text)) =
+            (outbox.incidents.observe(&cause, observation, self.clock.now()), failure)
+        {
+            outbox.incidents.report(Incident::new(
+                self.entropy.uuid(),
+                &self.config.cluster,
+                cause,
+                due,
+                text,
+            ));
+        }
+    }
+
     async fn report_failures(&self) {
-        let Config { receiver: Some(receiver), cluster, server, .. } = &self.config else { return };
-        let cause = RootCause { object: ObjectName::new("Server", "", server), topic: "store".to_owned() };
+        let Config { receiver: Some(receiver), server, .. } = &self.config else { return };
 
         let mut outbox = loop {
             let journal = Journal::File(self.file.clone());
@@ -69,25 +136,22 @@ impl Watchdog {
             sleep(self.config.delay).await;
         };
 
+        let mut renewal = Renewal::default();
         loop {
             let failure = self.store_failure().await;
             let at = Instant::now();
-            let observation = match failure {
-                Some(_) => Observation::Present { severity: Severity::Outage, at },
-                None => Observation::Absent { at },
-            };
-            if let (Some(due), Some(failure)) =
-                (outbox.incidents.observe(&cause, observation, self.clock.now()), failure)
+            if failure.is_none()
+                && let Some(version) = self.lease_version().await
             {
-                let text = format!("Server {server} cannot store anything. Running pods go on.\n{failure}");
-                outbox.incidents.report(Incident::new(
-                    self.entropy.uuid(),
-                    cluster,
-                    cause.clone(),
-                    due,
-                    text,
-                ));
+                let text = renewal.is_overdue(version, at).then(|| NO_LEADER.to_owned());
+                self.observe(&mut outbox, "leader", text, at);
+            } else {
+                // The store's failure accounts for that.
+                renewal = Renewal::default();
+                outbox.incidents.observe(&self.cause("leader"), Observation::Unknown, self.clock.now());
             }
+            let text = failure.map(|failure| format!("Server {server} cannot store new data.\n{failure}"));
+            self.observe(&mut outbox, "store", text, at);
 
             outbox.advance().await;
             let next_check = at + self.config.interval();

@@ -27,6 +27,10 @@ const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lea
 const STORE_CHECK: &str = "etcd ";
 /// The start of the line of the check that fails if the embedded store cannot write to its disk.
 const STORE_DISK_CHECK: &str = "storage-disk ";
+/// The start of the line of the check that fails if the store is full, and of the warnings that it is, or nearly.
+const STORE_SPACE_CHECK: &str = "storage-space ";
+const STORE_SPACE_WARNING: &str = "the store is ";
+const SPACE_REMEDY: &str = "Delete objects, free disk space, or raise --store-quota.";
 /// Certificates and tokens are valid from five minutes before they are issued.
 const MAX_CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(4);
 /// Replacing a CA takes planning.
@@ -124,17 +128,19 @@ pub fn is_store_down(problems: &[Explanation]) -> bool {
     problems.iter().flat_map(|problem| &problem.causes).any(|cause| cause.what.starts_with(STORE_CHECK))
 }
 
-/// The failure of the store's check in the text of `/healthz?verbose`.
+/// Whether this is why nothing can be stored. A full etcd passes its own check, but renews no Lease.
+pub fn refuses_writes(cause: &Cause) -> bool {
+    cause.what.starts_with(STORE_CHECK) || cause.what.starts_with(STORE_SPACE_CHECK)
+}
+
+/// Why nothing can be stored, if the text of `/healthz?verbose` says so.
 pub fn store_failure(report: &str) -> Option<Explanation> {
-    failed_checks(report)
-        .into_iter()
-        .find(|cause| cause.what.starts_with(STORE_CHECK))
-        .and_then(of_api_server)
+    failed_checks(report).into_iter().find(refuses_writes).and_then(of_api_server)
 }
 
 /// The same for a server that cannot be asked.
 pub fn silent_store(outcome: &str) -> Option<Explanation> {
-    of_api_server(failed_check(&format!("{STORE_CHECK}{outcome}"), false))
+    of_api_server(failed_check(&format!("{STORE_CHECK}{outcome}"), &[]))
 }
 
 /// Whether the store's check fails in the text of `/healthz?verbose`.
@@ -166,27 +172,34 @@ fn explanation(kind: &str, name: &str, causes: Vec<Cause>) -> Option<Explanation
 fn failed_checks(report: &str) -> Vec<Cause> {
     let failures =
         report.lines().filter_map(|line| line.strip_prefix("[-]").or_else(|| line.strip_prefix("warn: ")));
+    let all = Vec::from_iter(failures);
+
     // The store's own check has the cause, so that of its disk only selects the remedy.
-    let (disk, others): (Vec<_>, Vec<_>) =
-        failures.partition(|failure| failure.starts_with(STORE_DISK_CHECK));
-    others.into_iter().map(|failure| failed_check(failure, !disk.is_empty())).collect()
+    let shown = all.iter().filter(|failure| !failure.starts_with(STORE_DISK_CHECK));
+    shown.map(|failure| failed_check(failure, &all)).collect()
 }
 
-fn failed_check(failure: &str, has_disk_failed: bool) -> Cause {
-    let cause = Cause::new(match failure.strip_prefix(STORE_CHECK) {
-        Some(outcome) => text!("{}{}", Text::from(STORE_CHECK), Quoted::new(outcome)),
+/// The other checks among `all` tell why the store's has failed.
+fn failed_check(failure: &str, all: &[&str]) -> Cause {
+    let has_failed = |check: &str| all.iter().any(|other| other.starts_with(check));
+    let of_store = [STORE_CHECK, STORE_SPACE_CHECK].into_iter().find(|check| failure.starts_with(check));
+    let cause = Cause::new(match of_store {
+        Some(check) => text!("{}{}", Text::from(check), Quoted::new(&failure[check.len()..])),
         None => Quoted::new(failure).into(),
     });
+    if failure.starts_with(STORE_SPACE_WARNING) {
+        return cause.topic(STORE_SPACE_CHECK.trim_end()).fix(SPACE_REMEDY);
+    }
 
-    let fix = if failure.starts_with(STORE_CHECK) && has_disk_failed {
+    let fix = if of_store.is_some() && has_failed(STORE_SPACE_CHECK) {
+        SPACE_REMEDY
+    } else if failure.starts_with(STORE_CHECK) && has_failed(STORE_DISK_CHECK) {
         "Nothing can be changed until the server's disk takes writes again; the server's log and `dmesg` have the cause. \
          Repair the file system or mount it read-write, then restart the server."
     } else if failure.starts_with(STORE_CHECK) {
         "Nothing can be changed until the store works; the server's log has the cause. etcd needs a quorum, a majority \
          of its members. With --cluster-init, `skiff etcd list` shows those that are down. Start them; if they are lost \
          for good, run `skiff snapshot save` and `skiff etcd reset`, which may lose the newest writes."
-    } else if failure.starts_with("storage-space ") || failure.starts_with("the store is ") {
-        "Delete objects, free disk space, or raise --store-quota."
     } else if failure.starts_with("kms-providers ") {
         "Check that the KMS plugin runs and can reach its key."
     } else {
@@ -308,6 +321,15 @@ mod tests {
         let causes = failed_checks("[-]etcd failed: read-only\n[-]storage-disk failed: no writes\n");
         let [Cause { fix: Some(fix), .. }] = &causes[..] else { panic!("expected one cause with a remedy") };
         assert!(fix.as_str().contains("file system") && !fix.as_str().contains("quorum"));
+    }
+
+    #[test]
+    fn a_full_store_is_a_failure_and_no_lost_quorum() {
+        for store in ["[+]etcd ok", "[-]etcd failed: no space left on device"] {
+            let failure = store_failure(&format!("{store}\n[-]storage-space failed: full\n")).expect(store);
+            assert_eq!(failure.causes[0].fix.as_ref().map(|fix| fix.as_str()), Some(SPACE_REMEDY));
+        }
+        assert!(store_failure("[+]etcd ok\nwarn: the store is nearly full: 91%\n").is_none());
     }
 
     #[test]

@@ -30,7 +30,9 @@ pub struct Examination {
     pub silences: BTreeMap<ObjectName, String>,
     /// The objects whose explanation is incomplete.
     unexamined: BTreeSet<ObjectName>,
-    /// Whether some kinds could not be listed.
+    /// The kinds whose list is incomplete.
+    unlisted: BTreeSet<String>,
+    /// Whether something could not be read that any kind may need.
     lacks_kinds: bool,
 }
 
@@ -38,7 +40,7 @@ impl Examination {
     /// Whether it would have found the problems of this object.
     pub fn covers(&self, object: &ObjectName) -> bool {
         let is_listed = !self.lacks_kinds || ALWAYS_LISTED.split(' ').any(|kind| kind == object.kind);
-        is_listed && !self.unexamined.contains(object)
+        is_listed && !self.unlisted.contains(&object.kind) && !self.unexamined.contains(object)
     }
 }
 
@@ -61,6 +63,7 @@ pub fn examine<'a>(
                 problems: found.explanations,
                 silences: found.silences,
                 unexamined: found.unexamined,
+                unlisted: found.unlisted,
                 lacks_kinds: found.lacks_kinds,
             }
         };
@@ -86,7 +89,8 @@ async fn examine_cluster(client: &Client) -> Result<Examination, Error> {
 
     let mut examination = Examination {
         silences: query::silences(&objects),
-        lacks_kinds: !others.unseen.is_empty(),
+        lacks_kinds: others.unlisted.is_none(),
+        unlisted: others.unlisted.unwrap_or_default(),
         ..Examination::default()
     };
     let subjects = Vec::from_iter(objects.iter().map(|object| (&snapshot, object)));
@@ -98,13 +102,14 @@ async fn examine_cluster(client: &Client) -> Result<Examination, Error> {
 
     let mut unseen = Vec::new();
     let own_problems = cluster::problems(client, None, &mut unseen).await;
-    if !unseen.is_empty() || cluster::is_store_down(&own_problems) {
+    let refuses_writes = own_problems.iter().flat_map(|problem| &problem.causes).any(cluster::refuses_writes);
+    if !unseen.is_empty() || refuses_writes {
         let nodes = objects.iter().filter(|object: &&Value| meta::kind(object) == "Node");
         examination.unexamined.extend(nodes.map(ObjectName::of));
         examination.lacks_kinds = true;
     }
     // Each server tells of its own store, since none can lead without it.
-    if !cluster::is_store_down(&own_problems) {
+    if !refuses_writes {
         query::add_cluster_problems(&mut examination.problems, own_problems);
     }
     Ok(examination)

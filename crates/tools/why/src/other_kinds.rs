@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use small_code::CollectBTree;
 
 use crate::event_log::{subject_key, subject_uid};
+use crate::query::SILENCE_ANNOTATION;
 use crate::reader::{self, BuiltInResource, ListableResource};
 use crate::requests::{self, Error};
 use crate::unseen::Unseen;
@@ -55,6 +56,8 @@ pub enum Extent<'a> {
 pub struct Listing {
     pub objects: Vec<Value>,
     pub unseen: Vec<Unseen>,
+    /// The kinds whose list is incomplete. `None` if it is unknown which kinds there are.
+    pub unlisted: Option<BTreeSet<String>>,
 }
 
 enum Failure {
@@ -81,9 +84,10 @@ pub async fn list(
     events: &[Event],
     max_bytes: u64,
 ) -> Listing {
-    let mut listing = Listing::default();
+    let mut listing = Listing { unlisted: Some(BTreeSet::new()), ..Listing::default() };
     let resources = reader::discover_listable(client).await.unwrap_or_else(|error| {
         listing.unseen.push(Unseen::failed("further kinds", &error));
+        listing.unlisted = None;
         Vec::new()
     });
 
@@ -110,6 +114,10 @@ pub async fn list(
     let mut left_out = Vec::new();
     for (resource, (objects, failure)) in wanted.iter().zip(outcomes) {
         listing.objects.extend(objects);
+        if let (Some(_), Some(unlisted)) = (&failure, &mut listing.unlisted) {
+            unlisted.insert(resource.path.kind.clone());
+        }
+
         let plural = resource.plural.as_str();
         match failure {
             Some(Failure::Request(error)) if error.is_forbidden() => forbidden.push(plural),
@@ -218,6 +226,7 @@ impl Lister<'_> {
 
     fn needs_examining(&self, resource: &ListableResource, item: &Value) -> bool {
         meta::is_deleting(item)
+            || meta::annotation(item, SILENCE_ANNOTATION).is_some()
             || self.warned.contains(meta::uid(item))
             || self.warned.contains(meta::name(item))
             || (resource.plural == CRDS && !self.is_plain_crd(item))

@@ -253,8 +253,10 @@ pub(crate) struct Found {
     pub explanations: Vec<Explanation>,
     /// What could not be read.
     pub unseen: Vec<Unseen>,
-    /// Whether that includes whole kinds.
+    /// Whether that includes something that any kind may need.
     pub lacks_kinds: bool,
+    /// The further kinds whose list is incomplete.
+    pub unlisted: BTreeSet<String>,
     /// The objects whose explanation is incomplete.
     pub unexamined: BTreeSet<ObjectName>,
     pub silences: BTreeMap<ObjectName, String>,
@@ -327,10 +329,17 @@ pub(crate) async fn find_unhealthy(
     let extent = namespace.map_or(Extent::All, Extent::Namespace);
     let others =
         other_kinds::list(client, extent, &known, cluster_snapshot.events.all(), max_other_bytes).await;
+    let lacks_kinds = !unseen.is_empty() || others.unlisted.is_none();
+    let mut unlisted = others.unlisted.unwrap_or_default();
     unseen.extend(others.unseen);
     all.extend(others.objects.into_iter().filter(|object| !helm_releases::is_unsettled(object)));
+
+    // Helm keeps its releases in these kinds.
+    let unseen_before = unseen.len();
     all.extend(helm_releases::read_unsettled(client, namespace.unwrap_or_default(), &mut unseen).await);
-    let lacks_kinds = !unseen.is_empty();
+    if unseen.len() > unseen_before {
+        unlisted.extend(["ConfigMap", "Secret"].map(str::to_owned));
+    }
 
     // The events about objects without a namespace are in some namespace all the same.
     let mut shared = cluster_snapshot.cluster_scoped();
@@ -367,7 +376,7 @@ pub(crate) async fn find_unhealthy(
             || explanation.kind.ends_with("WebhookConfiguration");
         (Reverse(explanation.severity()), is_dependent)
     });
-    Ok(Found { explanations: found, unseen, lacks_kinds, unexamined, silences: silences(&all) })
+    Ok(Found { explanations: found, unseen, lacks_kinds, unlisted, unexamined, silences: silences(&all) })
 }
 
 /// The objects that no listed owner's explanation covers, by namespace.

@@ -47,6 +47,8 @@ const ADVISORY: &str = "AlreadyMountedVolume BandwidthNotLimited CNIDirectory DN
 const PAST: &str = "EvictionThresholdMet FailedPreStopHook Rebooted Unhealthy";
 /// A kubelet warns of these as its disk fills, before it evicts pods.
 const DISK_SPACE: &str = "FreeDiskSpaceFailed ImageGCFailed";
+const DISK_REMEDY: &str =
+    "The disk with its images is nearly full. Free space on it, before the node evicts pods.";
 
 const ACME_CONTROLLER: &str = "skiff-acme";
 const ACME_REMEDY: &str = "Check that the host's name leads to this cluster, and that the internet reaches its port 80. If it needs \
@@ -129,8 +131,10 @@ pub fn causes(snapshot: &ClusterSnapshot, object: &Value, stated: &[Cause]) -> V
         reasons.push(reason(event));
 
         let mut cause = Cause::new(event_text(event)).of_kind(CauseKind::WarningEvent);
-        if meta::kind(object) == "Node" {
-            cause = cause.topic(if has_reason(event, DISK_SPACE) { DISK_PRESSURE } else { reason(event) });
+        if meta::kind(object) == "Node" && has_reason(event, DISK_SPACE) {
+            cause = cause.topic(DISK_PRESSURE).fix(DISK_REMEDY);
+        } else if meta::kind(object) == "Node" {
+            cause = cause.topic(reason(event));
         } else if component(event) == ACME_CONTROLLER {
             cause = cause.of_kind(CauseKind::MissedRenewal).topic(culprit::CERTIFICATE).fix(ACME_REMEDY);
         }

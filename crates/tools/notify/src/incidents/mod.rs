@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use why::{ObjectName, RootCause};
 
+/// The most open incidents in one namespace, and in all. Outages and the cluster's own problems may have twice as many.
+pub const MAX_OPEN_IN_NAMESPACE: usize = 20;
+const MAX_OPEN: usize = 100;
 /// The most incidents that have ended and are kept, for a receiver that is down or to notice flapping.
 const MAX_ENDED: usize = 100;
 /// The most delays for which a problem must be gone to be over. One that returns within twice as many is flapping.
@@ -157,6 +160,17 @@ impl Incidents {
         self.open().find(|incident| incident.cause == *cause)
     }
 
+    /// Keeps one team's problems from crowding out the others'.
+    pub fn has_capacity_for(&self, cause: &RootCause, severity: Severity) -> bool {
+        let namespace = &cause.object.namespace;
+        let factor = if severity == Severity::Outage || namespace.is_empty() { 2 } else { 1 };
+
+        let neighbours = self.open().filter(|open| open.cause.object.namespace == *namespace).count();
+        let has_capacity = neighbours < MAX_OPEN_IN_NAMESPACE * factor
+            && (namespace.is_empty() || self.open().count() < MAX_OPEN * factor);
+        has_capacity || self.find_open(cause).is_some()
+    }
+
     /// The causes that need further observations.
     pub fn watched(&self) -> impl Iterator<Item = &RootCause> {
         self.timers.keys().chain(self.open().map(|incident| &incident.cause))
@@ -256,10 +270,12 @@ impl Incidents {
         }
     }
 
-    /// The message to send next. After the receiver was down, what is still wrong comes first.
-    pub fn next_message(&self) -> Option<(&Incident, Status)> {
-        let mut open_first = self.open().chain(&self.all);
-        open_first.find_map(|incident| Some((incident, incident.undelivered()?)))
+    /// The message to send next. After the receiver was down, what is still wrong comes first. Each of the `rejections`
+    /// in a row gives the next message its turn, so that one which the receiver never takes does not hold up the others.
+    pub fn next_message(&self, rejections: usize) -> Option<(&Incident, Status)> {
+        let open_first = self.open().chain(self.all.iter().filter(|incident| incident.until.is_some()));
+        let due = Vec::from_iter(open_first.filter_map(|incident| Some((incident, incident.undelivered()?))));
+        due.get(rejections.checked_rem(due.len())?).copied()
     }
 
     pub fn mark_delivered(&mut self, id: &str, status: Status) {

@@ -16,7 +16,7 @@ pub fn incident(name: &str) -> Incident {
 }
 
 fn deliver(incidents: &mut Incidents) -> Option<Status> {
-    let (id, status) = incidents.next_message().map(|(incident, status)| (incident.id.clone(), status))?;
+    let (id, status) = incidents.next_message(0).map(|(incident, status)| (incident.id.clone(), status))?;
     incidents.mark_delivered(&id, status);
     Some(status)
 }
@@ -96,9 +96,37 @@ fn a_receiver_that_was_down_gets_open_problems_first_and_a_bounded_past() {
     let mut incidents = Incidents::new(DELAY, stored);
     incidents.prune(START);
     assert_eq!(incidents.dropped, 5);
-    assert_eq!(incidents.next_message().map(|(incident, _)| &*incident.id), Some("id-open"));
+    assert_eq!(incidents.next_message(0).map(|(incident, _)| &*incident.id), Some("id-open"));
 
     let sent = Vec::from_iter(std::iter::from_fn(|| deliver(&mut incidents)));
     assert_eq!(sent[1..4], [Status::Resolved, Status::Firing(Severity::Problem), Status::Resolved]);
     assert_eq!(sent.len(), 2 * MAX_ENDED);
+}
+
+#[test]
+fn a_rejected_message_does_not_hold_up_the_others() {
+    let incidents = Incidents::new(DELAY, vec![incident("a"), incident("b")]);
+    let turns = [0, 1, 2].map(|rejections| &*incidents.next_message(rejections).expect("a message").0.id);
+    assert_eq!(turns, ["id-a", "id-b", "id-a"]);
+}
+
+#[test]
+fn problems_leave_capacity_for_other_namespaces_outages_and_the_cluster() {
+    let within = |namespace: &str| RootCause {
+        object: ObjectName::new("Pod", namespace, "new"),
+        topic: String::new(),
+    };
+    let with_open = |count| {
+        Incidents::new(DELAY, Vec::from_iter((0..count).map(|number: usize| incident(&number.to_string()))))
+    };
+
+    let incidents = with_open(MAX_OPEN_IN_NAMESPACE);
+    assert!(!incidents.has_capacity_for(&within("shop"), Severity::Problem));
+    assert!(incidents.has_capacity_for(&within("shop"), Severity::Outage));
+    assert!(incidents.has_capacity_for(&within("other"), Severity::Problem));
+
+    let incidents = with_open(2 * MAX_OPEN);
+    assert!(!incidents.has_capacity_for(&within("other"), Severity::Outage));
+    assert!(incidents.has_capacity_for(&within(""), Severity::Problem));
+    assert!(incidents.has_capacity_for(&cause("0"), Severity::Outage), "it is open already");
 }

@@ -11,6 +11,12 @@ const PAGE: &str = "docs/operations/notifications.md";
 const RECEIVER: &str = "crates/testing/e2e/tests/e2e/operations/notifications/receiver.py";
 const ALERTMANAGER: &str = "out/alertmanager/usr/bin/prometheus-alertmanager";
 const PROMTOOL: &str = "out/promtool/usr/bin/promtool";
+const WEBHOOK: &str = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: policy},
+  webhooks: [{name: policy.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {name: policy,
+  namespace: default}}, rules: [{apiGroups: [coordination.k8s.io], apiVersions: [v1], resources: [leases], operations: [UPDATE]}]}]}";
+const GADGETS: &str = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: gadgets.example.com},
+  spec: {group: example.com, names: {kind: Gadget, plural: gadgets}, scope: Namespaced, versions: [{name: v1, served: true,
+  storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}";
 
 /// What the receiver has accepted.
 struct Inbox<'a>(&'a Cluster);
@@ -95,7 +101,7 @@ fn each_cause_is_sent_once_and_once_more_at_its_end() {
     assert_eq!(inbox.wait_for("Test: Server skiff-node")["authorization"], "Basic YW5uOnMzY3JldA==");
     let earlier = inbox.titles().len();
 
-    // Two workloads and a Service have one cause. A third is silenced.
+    // Two workloads and a Service have one cause. A third is silenced, and so is the cause of a fourth.
     let needs =
         |name: &str| format!("command: [sleep, '999'], envFrom: [{{configMapRef: {{name: {name}}}}}]");
     for (name, config_map) in [("quiet", "other"), ("web", "settings"), ("worker", "settings")] {
@@ -104,6 +110,10 @@ fn each_cause_is_sent_once_and_once_more_at_its_end() {
             &manifest.replace("{name: quiet}", "{name: quiet, annotations: {skiff.dev/silence: 'true'}}"),
         );
     }
+    cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: empty, annotations: {skiff.dev/silence: 'true'}}}");
+    let needs_key =
+        "command: [sleep, '999'], env: [{name: A, valueFrom: {configMapKeyRef: {name: empty, key: a}}}]";
+    cluster.apply(&deployment("quiet-too", "", needs_key));
     cluster.kubectl("expose deployment web --port 80 --cluster-ip None");
     let message = inbox.wait_for("Outage: ConfigMap default/settings");
     let text = message["message"].as_str().expect("a text");
@@ -124,7 +134,17 @@ fn each_cause_is_sent_once_and_once_more_at_its_end() {
     inbox.set_down(false);
     let text = inbox.wait_for("Outage: Deployment default/crash")["message"].to_string();
     assert!(text.contains("error: (hidden) is refused") && !text.contains("tr0ub"), "{text}");
+    until(60, "why no longer reports the receiver", || {
+        !skiff(&cluster, "why -A").contains("cannot send notifications")
+    });
 
+    // Objects that exceed the limit of an examination do not keep the problems of others open.
+    cluster.apply(GADGETS);
+    cluster.kubectl("wait --for=condition=Established crd/gadgets.example.com");
+    let gadget = |name: u8| serde_json::json!({"apiVersion": "example.com/v1", "kind": "Gadget", "metadata": {"name": name.to_string()}, "spec": vec![serde_json::json!({"a": 0}); 30_000]});
+    let file = cluster.state().join("gadgets.json");
+    std::fs::write(&file, [0, 1, 2, 3].map(|name| gadget(name).to_string()).concat()).expect("written");
+    cluster.kubectl(&format!("create --validate=false -f {}", file.display()));
     cluster.kubectl("create configmap settings");
     assert_eq!(inbox.wait_for("Resolved: ConfigMap default/settings")["id"], message["id"]);
     assert_eq!(inbox.titles().len() - earlier, 3, "{:#?}", inbox.titles());
@@ -246,6 +266,10 @@ fn three_servers_send_a_problem_once_and_tell_of_a_lost_quorum() {
     leaders[0].machine.switch_off();
     inbox.wait_for(&format!("Outage: Node {} (Ready)", leaders[0].name));
     assert_eq!(count("default/in/VALID/web"), 1);
+
+    // A webhook that is down also refuses the renewal of Leases.
+    others[1].wait_for(&format!("echo '{WEBHOOK}' | skiff kubectl create -f -"), "already exists");
+    inbox.wait_for(&format!("Outage: Server {} (leader)", others[1].name));
 
     others[0].machine.switch_off();
     let title = format!("Outage: Server {} (store)", others[1].name);

@@ -4,8 +4,9 @@ evaluation_interval: 5m
 tests:
   - interval: 5m
     input_series:
-      - {series: 'up{instance="broken"}', values: 0+0x700}
-      - {series: 'up{instance="healthy"}', values: 1+0x700}
+      - {series: 'up{job="kubelet", instance="broken"}', values: 0+0x700}
+      - {series: 'up{job="shop", instance="unrelated"}', values: 0+0x700}
+      - {series: 'up{job="kubelet", instance="healthy"}', values: 1+0x700}
       - {series: 'skiff_snapshot_last_success_timestamp_seconds{instance="broken"}', values: 1+0x700}
       - {series: 'skiff_snapshot_last_success_timestamp_seconds{instance="healthy"}', values: 0+300x700}
       - {series: 'skiff_snapshot_failures_total{instance="broken"}', values: 0+0.5x700}

@@ -113,6 +113,13 @@ impl Findings {
         self.scopes.insert(namespace.to_owned(), Scope { at, examination, silences, effects });
     }
 
+    /// Whether the latest examination of every namespace has succeeded.
+    pub fn is_complete(&self) -> bool {
+        let is_examined =
+            |name: &String| self.scopes.get(name).is_some_and(|scope| scope.examination.is_ok());
+        self.namespaces.as_ref().is_some_and(|(all, _)| all.keys().all(is_examined))
+    }
+
     /// Each cause with each namespace in which it shows.
     pub fn causes(&self) -> impl Iterator<Item = (&RootCause, &str)> {
         self.scopes
@@ -254,9 +261,9 @@ mod tests {
         assert!(!is_absent(&findings));
 
         findings.set_namespaces([("shop".to_owned(), None)].into(), at);
-        assert!(!is_absent(&findings));
+        assert!(!is_absent(&findings) && !findings.is_complete());
         findings.record("shop", Ok(Examination::default()), at);
-        assert!(is_absent(&findings));
+        assert!(is_absent(&findings) && findings.is_complete());
 
         findings.record("shop", Err(ExaminationError::TimedOut), at);
         assert!(!is_absent(&findings));

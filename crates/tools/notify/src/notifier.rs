@@ -249,7 +249,7 @@ impl Notifier {
         let is_counting = self.outbox.incidents.open().count() > MAX_OPEN_IN_NAMESPACE
             && self.findings.causes().any(|(cause, _)| self.outbox.incidents.is_undecided(cause));
         let observation = match self.overflow {
-            0 if is_counting => Observation::Unknown,
+            0 if is_counting || !self.findings.is_complete() => Observation::Unknown,
             0 => Observation::Absent { at },
             _ => Observation::Present { severity: Severity::Problem, at },
         };

@@ -14,9 +14,13 @@ const PROMTOOL: &str = "out/promtool/usr/bin/promtool";
 const WEBHOOK: &str = "{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: policy},
   webhooks: [{name: policy.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {name: policy,
   namespace: default}}, rules: [{apiGroups: [coordination.k8s.io], apiVersions: [v1], resources: [leases], operations: [UPDATE]}]}]}";
-const GADGETS: &str = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: gadgets.example.com},
-  spec: {group: example.com, names: {kind: Gadget, plural: gadgets}, scope: Namespaced, versions: [{name: v1, served: true,
-  storage: true, schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}";
+/// Its objects cannot be listed in the preferred version.
+const GADGETS: &str = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition,
+  metadata: {name: gadgets.example.com, annotations: {skiff.dev/silence: 'true'}},
+  spec: {group: example.com, names: {kind: Gadget, plural: gadgets}, scope: Namespaced,
+  conversion: {strategy: Webhook, webhook: {conversionReviewVersions: [v1], clientConfig: {service: {name: none, namespace: default}}}},
+  versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}},
+             {name: v2, served: true, storage: false, schema: {openAPIV3Schema: {type: object}}}]}}";
 
 /// What the receiver has accepted.
 struct Inbox<'a>(&'a Cluster);
@@ -138,13 +142,10 @@ fn each_cause_is_sent_once_and_once_more_at_its_end() {
         !skiff(&cluster, "why -A").contains("cannot send notifications")
     });
 
-    // Objects that exceed the limit of an examination do not keep the problems of others open.
+    // A kind that cannot be listed does not keep the problems of others open.
     cluster.apply(GADGETS);
     cluster.kubectl("wait --for=condition=Established crd/gadgets.example.com");
-    let gadget = |name: u8| serde_json::json!({"apiVersion": "example.com/v1", "kind": "Gadget", "metadata": {"name": name.to_string()}, "spec": vec![serde_json::json!({"a": 0}); 30_000]});
-    let file = cluster.state().join("gadgets.json");
-    std::fs::write(&file, [0, 1, 2, 3].map(|name| gadget(name).to_string()).concat()).expect("written");
-    cluster.kubectl(&format!("create --validate=false -f {}", file.display()));
+    cluster.apply("{apiVersion: example.com/v1, kind: Gadget, metadata: {name: a}}");
     cluster.kubectl("create configmap settings");
     assert_eq!(inbox.wait_for("Resolved: ConfigMap default/settings")["id"], message["id"]);
     assert_eq!(inbox.titles().len() - earlier, 3, "{:#?}", inbox.titles());

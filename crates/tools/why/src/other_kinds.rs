@@ -14,11 +14,13 @@ use serde_json::{Value, json};
 use small_code::CollectBTree;
 
 use crate::event_log::{subject_key, subject_uid};
-use crate::query::SILENCE_ANNOTATION;
 use crate::reader::{self, BuiltInResource, ListableResource};
 use crate::requests::{self, Error};
 use crate::unseen::Unseen;
 use crate::{similar, warnings};
+
+/// On an object or a namespace, it keeps their problems from being sent as notifications.
+pub const SILENCE_ANNOTATION: &str = "skiff.dev/silence";
 
 const MAX_CONCURRENT_LISTS: usize = 8;
 const PAGE_SIZE: usize = 200;

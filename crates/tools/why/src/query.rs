@@ -18,7 +18,7 @@ use crate::explanation::{Cause, Explanation, PROBLEM, has_kind};
 use crate::follow::Follower;
 use crate::last_known::LastKnownReader;
 use crate::metering::{MAX_COMMAND_BYTES, metered};
-use crate::other_kinds::Extent;
+use crate::other_kinds::{Extent, SILENCE_ANNOTATION};
 use crate::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_collections};
 use crate::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
@@ -53,9 +53,6 @@ pub(crate) const CLUSTER_SCOPED: [BuiltInResource; 4] = [
 pub(crate) const MAX_OTHER_BYTES_IN_SERVER: u64 = 32 << 20;
 const MAX_OTHER_BYTES_IN_CONSOLE: u64 = 128 << 20;
 pub(crate) const MAX_OTHER_BYTES_IN_COMMAND: u64 = 1 << 30;
-
-/// On an object or a namespace, it keeps their problems from being sent as notifications.
-pub const SILENCE_ANNOTATION: &str = "skiff.dev/silence";
 
 /// The object to explain, as the user named it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -130,8 +130,13 @@ pub(super) fn without_repeated_entries(flag: &Arg, values: &[FileValue], typed: 
     entries
 }
 
+/// After a slip such as `{token:VALUE}`, the key includes the value, which may be a secret.
 pub(super) fn location(file: &ConfigFile, line: usize, key: &str) -> String {
-    format!("{}: line {line}: {}", file.path.display(), key.escape_debug())
+    let (shown, ellipsis) = match key.split_once([':', '=', ' ']) {
+        Some((name, _)) => (name, "…"),
+        None => (key, ""),
+    };
+    format!("{}: line {line}: {}{ellipsis}", file.path.display(), shown.escape_debug())
 }
 
 /// The flag that a key of a file sets, and its long name.

@@ -247,9 +247,11 @@ fn an_unknown_key_is_refused_with_a_suggestion() {
         ("prot: 1", "did you mean port?"),
         ("kubeconfig: /k", "did you mean kubelet-arg: [kubeconfig=VALUE]?"),
         ("config: /other", "line 1: config: a file cannot name another"),
+        ("{token:sesame}", "line 1: token…: unknown setting"),
+        ("token sesame: x", "line 1: token…: unknown setting"),
     ] {
         let error = complete(&[("config.yaml", text)], "agent").expect_err(text);
-        assert!(error.contains(expected), "{text}: {error}");
+        assert!(error.contains(expected) && !error.contains("sesame"), "{text}: {error}");
     }
 }
 

@@ -133,6 +133,12 @@ impl PushedImages {
         }
 
         let imported = import_archive(loader, path).await;
+        if imported.is_ok() {
+            // Otherwise the archive's image would lose its name unnoticed, and stay forever.
+            for image in locked.record.images.iter().filter(|image| image.is_displaced) {
+                layers.wait_until_displaced(&image.parts).await?;
+            }
+        }
         locked.reconcile(&layers).await.context("failed to return its names to a pushed image")?;
         imported
     }

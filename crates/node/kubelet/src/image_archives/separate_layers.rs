@@ -23,6 +23,8 @@ const DIFF_ID_LABEL: &str = "containerd.io/uncompressed";
 const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 /// containerd's CRI plugin learns of an import through an event.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(30);
+/// An archive that has the same image moves no name, so this wait may well end without one.
+const DISPLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A runtime that takes an image in parts.
@@ -98,6 +100,22 @@ impl LayerLoader {
             self.run_builtin(image, files).await?;
         }
         self.wait_until_listed(image).await
+    }
+
+    /// Waits until the runtime lists the image that an imported archive has given one of this image's names.
+    pub async fn wait_until_displaced(&self, image: &ImageParts) -> Result<()> {
+        let id = image.id().to_string();
+        let deadline = Instant::now() + DISPLACEMENT_TIMEOUT;
+        // The built-in runtime lists an image before its import returns.
+        while matches!(self.loader, ImageLoader::Ctr { .. }) && Instant::now() < deadline {
+            for name in &image.names {
+                if self.client.image(name).await?.is_some_and(|listed| listed.id != id) {
+                    return Ok(());
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn run_builtin(&self, image: &ImageParts, files: Vec<Option<PathBuf>>) -> Result<()> {

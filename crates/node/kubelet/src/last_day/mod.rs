@@ -3,6 +3,7 @@
 //! They stay on the node, so that they cost the store nothing and are also made while no server can be reached. A pod worker only
 //! opens a log and queues it. Samples are collected in memory, and written every ten minutes. See ADR 54.
 
+mod erasures;
 mod log_tail;
 mod record;
 mod report;
@@ -23,6 +24,7 @@ use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use self::erasures::Erasures;
 use self::log_tail::OpenLog;
 use self::record::Usage;
 pub(crate) use self::record::{Exit, Selector, Subject};
@@ -34,7 +36,6 @@ use crate::config::Config;
 const ROUNDS_PER_WRITE: u64 = 10;
 /// Each holds a log open. Further exits are dropped while the disk does not respond.
 const MAX_QUEUED_EXITS: usize = 512;
-const MAX_REMEMBERED_ERASURES: usize = 256;
 /// A failure repeats one that is alike and at most so much older.
 const REPEAT_SECONDS: i64 = 3600;
 
@@ -68,8 +69,7 @@ struct Journal {
     node_uid: String,
     /// When a failure of each namespace and group was last written.
     last_failures: BTreeMap<String, i64>,
-    /// Oldest first. A pod that is still terminating is only recorded afterwards.
-    erasures: Vec<(Selector, Timestamp)>,
+    erasures: Erasures,
 }
 
 impl LastDay {
@@ -186,7 +186,8 @@ impl LastDay {
                 Some(journal) => journal,
                 unopened => {
                     let segments = Segments::open(records.directory.clone(), records.max_bytes)?;
-                    unopened.insert(Journal::new(segments))
+                    let erasures = Erasures::open(&records.directory, records.clock.now())?;
+                    unopened.insert(Journal::new(segments, erasures))
                 }
             };
 
@@ -212,13 +213,13 @@ impl LastDay {
 type Work<T> = Box<dyn FnOnce(&mut Journal, i64) -> io::Result<T> + Send>;
 
 impl Journal {
-    fn new(segments: Segments) -> Journal {
+    fn new(segments: Segments, erasures: Erasures) -> Journal {
         Journal {
             segments,
             unwritten: BTreeMap::new(),
             node_uid: String::new(),
             last_failures: BTreeMap::new(),
-            erasures: Vec::new(),
+            erasures,
         }
     }
 
@@ -236,13 +237,6 @@ impl Journal {
         Ok(())
     }
 
-    fn last_erasure_of(&self, pod: &Subject) -> Option<Timestamp> {
-        let mut erasures = self.erasures.iter();
-        let last =
-            erasures.rfind(|(selector, _)| selector.namespace == pod.namespace && selector.may_match(pod));
-        last.map(|(_, time)| *time)
-    }
-
     /// A crash loop writes megabytes a day, which must not push out the failure that has started it.
     fn choose_kind(&mut self, exit: &Exit, now: i64) -> Kind {
         if !exit.failed {
@@ -255,7 +249,7 @@ impl Journal {
     }
 
     fn write_exit(&mut self, mut exit: Exit, log: Option<OpenLog>, now: i64) -> io::Result<()> {
-        let erased = self.last_erasure_of(&exit.pod);
+        let erased = self.erasures.last_of(&exit.pod);
         match erased.map(Timestamp::as_second) {
             Some(erased) if exit.finished < erased => return Ok(()),
             // A termination message can be the end of the log.
@@ -297,10 +291,8 @@ impl Journal {
     }
 
     fn erase(&mut self, selector: &Selector, time: Timestamp) -> io::Result<usize> {
-        if self.erasures.len() >= MAX_REMEMBERED_ERASURES {
-            self.erasures.remove(0);
-        }
-        self.erasures.push((selector.clone(), time));
+        // On a full disk, the records are still erased.
+        let noted = self.erasures.add(selector, time);
 
         let namespace = &selector.namespace;
         let is_selected = |usage: &Usage| usage.pod.namespace == *namespace && selector.may_match(&usage.pod);
@@ -310,6 +302,6 @@ impl Journal {
         for kind in [Kind::Failures, Kind::OtherExits] {
             count += self.segments.erase(namespace, kind, &|exit: &Exit| selector.may_match(&exit.pod))?;
         }
-        Ok(count)
+        noted.map(|()| count)
     }
 }

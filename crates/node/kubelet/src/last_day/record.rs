@@ -125,7 +125,7 @@ pub(crate) struct Usage {
 }
 
 /// The object whose records are read or erased: a pod, a workload, a Namespace or the Node.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Selector {
     /// Empty for the Node. A Namespace is in itself.
     pub namespace: String,

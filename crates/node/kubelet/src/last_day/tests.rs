@@ -209,6 +209,41 @@ async fn forgetting_reaches_pods_that_still_terminate_and_those_of_unknown_owner
 }
 
 #[tokio::test]
+async fn forgetting_outlasts_a_restart_many_later_erasures_and_damage() {
+    for (later_erasures, is_damaged) in [(0, false), (300, false), (0, true)] {
+        let root = tempfile::tempdir().unwrap();
+        let root = root.path();
+        let records = start(root, 1 << 20, 60);
+        records.forget(select("shop", "Pod", "a")).await.unwrap();
+        for index in 0..later_erasures {
+            records.forget(select("other", "Pod", &index.to_string())).await.unwrap();
+        }
+        if is_damaged {
+            let file = root.join("agent/last-day/erasures.json");
+            std::fs::write(&file, std::fs::read_to_string(&file).unwrap().replace("shop", "ship")).unwrap();
+        }
+
+        let records = start(root, 1 << 20, 120);
+        record(&records, root, Exit { finished: START + 150, ..failure("shop", "a", 0) }, "hunter2");
+        assert_eq!(ids(&records, "shop", "Pod", "a").await, ["a-0"]);
+        assert!(!contents(root).contains("hunter2"), "{later_erasures} later, damaged: {is_damaged}");
+    }
+}
+
+#[tokio::test]
+async fn an_erasure_that_cannot_be_noted_is_done_but_not_confirmed() {
+    let root = tempfile::tempdir().unwrap();
+    let root = root.path();
+    let records = start(root, 1 << 20, 0);
+    record(&records, root, failure("shop", "a", 0), "hunter2");
+    assert_eq!(ids(&records, "shop", "Pod", "a").await, ["a-0"]);
+
+    std::fs::create_dir_all(root.join("agent/last-day/erasures.json/in-the-way")).unwrap();
+    assert!(records.forget(select("shop", "Pod", "a")).await.is_err());
+    assert!(ids(&records, "shop", "Pod", "a").await.is_empty());
+}
+
+#[tokio::test]
 async fn the_records_of_an_earlier_node_are_deleted() {
     let root = tempfile::tempdir().unwrap();
     let root = root.path();
@@ -278,7 +313,11 @@ async fn format_1_is_read() {
         std::fs::copy(&file, directory.join(file.file_name().unwrap())).unwrap();
     }
 
-    let report = start(root.path(), 1 << 20, HOUR).read(select("shop", "Job", "import")).await.unwrap();
+    let records = start(root.path(), 1 << 20, HOUR);
+    record(&records, root.path(), failure("shop", "forgotten", 0), "hunter2");
+    assert!(ids(&records, "shop", "Pod", "forgotten").await.is_empty());
+
+    let report = records.read(select("shop", "Job", "import")).await.unwrap();
     assert_eq!((report.exits[0].code, report.exits[0].log.as_deref()), (137, Some("row 7\n")));
     assert_eq!(report.usage[0].samples, [Sample(START, 40, 250, 20_000)]);
     assert!(!report.damaged);

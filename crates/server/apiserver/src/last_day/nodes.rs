@@ -106,7 +106,7 @@ pub(super) async fn forget(kubelets: &KubeletClient, selector: &Selector) -> Res
     failed.truncate(MAX_NAMED_NODES);
     Err(ApiError::service_unavailable(format!(
         "nodes that have not confirmed the erasure, and may still have log lines of it: {total} ({}); repeat it when they are \
-         back, or delete those that are gone for good",
+         back and have disk space, or delete those that are gone for good",
         failed.join(", ")
     )))
 }

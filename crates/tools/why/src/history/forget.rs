@@ -15,7 +15,7 @@ This does not reach:
   - the object's current value, if it exists, which its next change records again
   - copies in other objects, such as ReplicaSets, pods and Helm's records of releases
   - the disk of a server that has been off for longer than it keeps its history
-  - the logs of pods that still exist, which a node records again if Skiff restarts before those are gone
+  - the logs of pods that still exist
   - the store's own earlier revisions, until it is compacted
   - snapshots, backups, audit logs, and a history that a restore has set aside
 Replace a password or key that has leaked.

@@ -70,6 +70,16 @@ pub struct CurrentNamespace {
     pub existed_at: u64,
 }
 
+impl CurrentNamespace {
+    /// Whether the store was restored, repaired or reset between that revision and `existed_at`. The writes that were lost
+    /// may have replaced the namespace with another team's, so a record from before proves nothing about its age.
+    #[must_use]
+    pub fn is_cut_off_from(&self, revision: u64) -> bool {
+        // The jump counts from the last revision that was kept, and a record may be of a later one.
+        self.existed_at.saturating_sub(revision) >= store::offset::MIN_REVISION_JUMP / 2
+    }
+}
+
 /// Tells whether a user may see a change.
 pub type ChangeFilter = Box<dyn Fn(&ObjectChange) -> bool + Send>;
 

@@ -305,7 +305,8 @@ impl State {
             let records = record::parse(&file).records.into_iter();
             let own = records.filter(|record| record.key == namespace.key.as_bytes());
             for change in own.filter_map(|record| record.open(key)) {
-                if !change.after.is_some_and(|object| has_uid(&object, &namespace.uid)) {
+                let is_own = change.after.is_some_and(|object| has_uid(&object, &namespace.uid));
+                if !is_own || namespace.is_cut_off_from(change.revision) {
                     continue;
                 }
                 match change.before {
@@ -499,8 +500,11 @@ mod tests {
     }
 
     /// The revisions of a Secret that the users of the namespace `new` see. The Secret changed at revisions 2, 5 and 7, all
-    /// in one second, and the namespace last at 8. Each of its records is a UID, a revision and the one before.
-    async fn visible_revisions(namespace_records: &[(&str, u64, Option<u64>)]) -> Vec<Value> {
+    /// in one second, and the namespace last at `existed_at`. Each of its records is a UID, a revision and the one before.
+    async fn visible_revisions(
+        existed_at: u64,
+        namespace_records: &[(&str, u64, Option<u64>)],
+    ) -> Vec<Value> {
         let root = tempfile::tempdir().expect("a directory");
         let store = EmbeddedStore::open(Arc::new(SimDisk::new(1)), Options::simulated(1)).expect("a store");
         let limits = Limits { max_age_seconds: 3600, max_bytes: 64 << 20 };
@@ -527,8 +531,7 @@ mod tests {
             record("/namespace", uid, *revision, *before);
         }
 
-        let namespace =
-            CurrentNamespace { key: "/namespace".to_owned(), uid: "new".to_owned(), existed_at: 8 };
+        let namespace = CurrentNamespace { key: "/namespace".to_owned(), uid: "new".to_owned(), existed_at };
         let query = HistoryQuery {
             scope: HistoryScope::Object("/secret".to_owned()),
             above_revision: 0,
@@ -548,10 +551,19 @@ mod tests {
         let updated = ("new", 6, Some(4));
         let updated_again = ("new", 8, Some(6));
 
-        assert_eq!(visible_revisions(&[earlier, created, updated, updated_again]).await, [7, 5]);
-        assert_eq!(visible_revisions(&[earlier, created]).await, [7, 5]);
-        assert_eq!(visible_revisions(&[earlier, updated, updated_again]).await, [7, 5]);
-        assert_eq!(visible_revisions(&[earlier, updated_again]).await, [7]);
-        assert!(visible_revisions(&[earlier]).await.is_empty());
+        assert_eq!(visible_revisions(8, &[earlier, created, updated, updated_again]).await, [7, 5]);
+        assert_eq!(visible_revisions(8, &[earlier, created]).await, [7, 5]);
+        assert_eq!(visible_revisions(8, &[earlier, updated, updated_again]).await, [7, 5]);
+        assert_eq!(visible_revisions(8, &[earlier, updated_again]).await, [7]);
+        assert!(visible_revisions(8, &[earlier]).await.is_empty());
+    }
+
+    #[tokio::test]
+    async fn a_later_namespace_that_a_repair_has_undone_stays_hidden() {
+        let repaired_at = 3 + store::offset::MIN_REVISION_JUMP;
+        let created = ("new", 1, None);
+
+        assert!(visible_revisions(repaired_at, &[created, ("later", 4, None)]).await.is_empty());
+        assert!(visible_revisions(repaired_at, &[created]).await.is_empty(), "another server created it");
     }
 }

@@ -70,7 +70,9 @@ fn the_night_is_remembered_guarded_and_forgotten() {
     server.run("if grep -r catalogue /var/lib/skiff/agent/last-day; then false; fi");
     assert_shows(&server.try_run("skiff why job/import -n shop").expect_err("no trace"), "not found");
 
+    server.run("skiff snapshot save cluster.snapshot");
     a_new_namespace_has_no_past(server);
+    a_restore_shows_nothing_of_a_later_namespace(server);
     a_crash_loop_on_all_nodes_hides_no_other_failure(server);
     agent.machine.switch_off();
     server.wait_for("skiff why pod/web -n shop", "records on node agent-1 are missing");
@@ -185,4 +187,23 @@ fn a_new_namespace_has_no_past(server: &Host<'_>) {
 
     assert_shows(&read_as(server, "ann", pod), r#""exits":[],"usage":[]…"hidden":false"#);
     assert_shows(&server.run("skiff why pod/web -n shop"), "“second”");
+}
+
+/// The snapshot has the earlier namespace, in which the newcomer may read the whole history.
+fn a_restore_shows_nothing_of_a_later_namespace(server: &Host<'_>) {
+    create_pod(server, "failed", "echo other team; exit 4");
+    create_pod(server, "running", "echo other team; exec sleep 900");
+    server.wait_for("skiff why pod/failed -n shop", "failed with code 4");
+    server.wait_for("skiff kubectl -n shop logs running", "other team");
+
+    server.run(
+        "systemctl stop skiff-server; skiff snapshot restore --force cluster.snapshot; systemctl start skiff-server",
+    );
+    for pod in ["failed", "running"] {
+        server.wait_for(&format!("skiff history pod/{pod} -n shop"), "other team");
+        for user in ["ann", "newcomer"] {
+            let path = format!("/api/v1/namespaces/shop/pods/{pod}");
+            assert_shows(&read_as(server, user, &path), r#""exits":[],"usage":[]"#);
+        }
+    }
 }

@@ -89,9 +89,10 @@ impl Certificates {
         Ok(certificates)
     }
 
+    /// The account has the second line to itself, so that a pod can leave it out with a shell alone.
     pub fn encode(&self, resolver: &str) -> String {
-        let entries = Vec::from_iter(self.by_host.values().map(|(_, entry)| entry));
-        json!({resolver: {"Account": self.account, "Certificates": entries}}).to_string()
+        let entries = Value::from_iter(self.by_host.values().map(|(_, entry)| entry.clone()));
+        format!("{{{}:{{\n\"Account\":{},\n\"Certificates\":{entries}}}}}", json!(resolver), self.account)
     }
 
     pub fn validity(&self, host: &str) -> Option<Validity> {

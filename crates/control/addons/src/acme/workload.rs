@@ -6,6 +6,28 @@ use serde_json::{Value, json};
 
 use super::{Config, FILE, SECRET, SECRET_KEY, VOLUME};
 
+/// Copies the saved file `$1` to `$2`, since Traefik cannot write to a Secret's volume and refuses a file that others can read.
+///
+/// Traefik never changes the address of an account. So one that lacks the text `$3` is left out, and Traefik registers a new one.
+const RESTORE_SCRIPT: &str = r#"set -e; umask 077
+[ -e "$1" ] || exit 0
+{
+  read -r start || true; read -r account || true
+  case $account in *"$3"*) ;; '"Account":'*) account= ;; esac
+  printf '%s\n' "$start" "$account"; cat
+} <"$1" >"$2"
+"#;
+
+fn restore_command(config: &Config, saved: &str, file: &str) -> [String; 7] {
+    let address = format!(r#""Email":{}"#, json!(config.email));
+    ["/bin/sh", "-c", RESTORE_SCRIPT, "restore", saved, file, &address].map(str::to_owned)
+}
+
+/// The kubelet would expand `$(NAME)`.
+fn escape(argument: String) -> String {
+    argument.replace('$', "$$")
+}
+
 fn push(list: &mut Value, item: Value) {
     match list {
         Value::Array(items) => items.push(item),
@@ -57,15 +79,12 @@ fn add_to_pod(config: &Config, pod: &mut Value) {
         // Its errors are quoted in events.
         "--log.nocolor=true".to_owned(),
     ] {
-        // The kubelet would expand `$(NAME)`.
-        push(&mut traefik["args"], flag.replace('$', "$$").into());
+        push(&mut traefik["args"], escape(flag).into());
     }
 
-    // Traefik refuses a file that others can read, and cannot write to a Secret's volume.
-    let script = format!("umask 077; [ ! -e /saved/{SECRET_KEY} ] || cat /saved/{SECRET_KEY} >{FILE}");
     let mut restore = json!({
         "name": "restore-certificates",
-        "command": ["/bin/sh", "-c", script],
+        "command": restore_command(config, &format!("/saved/{SECRET_KEY}"), FILE).map(escape),
         "volumeMounts": [mount, {"name": "acme-saved", "mountPath": "/saved", "readOnly": true}],
     });
     for field in ["image", "imagePullPolicy", "resources", "securityContext"] {
@@ -85,6 +104,35 @@ fn add_to_pod(config: &Config, pod: &mut Value) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::acme::certificates::Certificates;
+
+    #[expect(clippy::disallowed_methods, reason = "the script is what is tested")]
+    fn restored(email: &str, saved: &str) -> Value {
+        let directory = tempfile::tempdir().expect("a directory");
+        let [from, to] = ["saved", "file"].map(|name| format!("{}/{name}", directory.path().display()));
+        std::fs::write(&from, saved).expect("written");
+
+        let config = Config { email: email.to_owned(), server: http::Uri::default() };
+        let [shell, arguments @ ..] = restore_command(&config, &from, &to);
+        assert!(std::process::Command::new(shell).args(arguments).status().expect("a shell").success());
+        serde_json::from_slice(&std::fs::read(to).expect("a file")).expect("JSON")
+    }
+
+    #[test]
+    fn a_pod_gets_the_saved_account_only_for_the_same_address() {
+        let file = json!({"ca": {"Account": {"Email": "o'b*@example.com", "PrivateKey": "a\\b"}, "Certificates": []}});
+        let saved = Certificates::parse(file.to_string().as_bytes(), "ca").expect("valid").encode("ca");
+
+        assert_eq!(restored("o'b*@example.com", &saved), file);
+        for other in ["b*@example.com", "*", "o'b*@example.co"] {
+            assert_eq!(restored(other, &saved), json!({"ca": {"Certificates": []}}), "{other}");
+        }
+
+        // A Secret that was edited by hand loses nothing.
+        for edited in [file.to_string(), format!("{file:#}")] {
+            assert_eq!(restored("o'b*@example.com", &edited), file);
+        }
+    }
 
     #[test]
     fn several_pods_are_refused_and_left_as_they_are() {

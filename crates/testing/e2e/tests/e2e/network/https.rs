@@ -48,6 +48,21 @@ fn served(network: &Cluster) -> Option<String> {
     facts.contains("Pebble").then_some(facts)
 }
 
+fn another_address_gets_its_own_account(server: &Host<'_>, network: &Cluster) {
+    let file =
+        r"skiff kubectl get secret traefik-acme -n kube-system -o 'jsonpath={.data.acme\.json}' | base64 -d";
+    assert!(server.run(file).contains("mailto:admin@example.com"));
+    let before = served(network);
+
+    server.run("sed -i s/admin@/ops@/ /etc/skiff/config.yaml.d/https.yaml; systemctl restart skiff-server");
+    until(180, "a certificate of the new account is served and saved", || {
+        let Some(now) = served(network).filter(|now| Some(now) != before.as_ref()) else { return false };
+        let saved = format!(r#"{file} | sed -n 's/.*"certificate":"\([^"]*\).*/\1/p' | base64 -d"#);
+        server.try_run(&format!("{saved} | openssl x509 -noout -issuer -serial")) == Ok(now)
+    });
+    assert!(server.run(file).contains("mailto:ops@example.com"));
+}
+
 #[test]
 fn certificates_are_issued_renewed_kept_and_missed() {
     require_files(&[TRAEFIK, PEBBLE]);
@@ -104,6 +119,7 @@ fn certificates_are_issued_renewed_kept_and_missed() {
     until(120, "a renewed certificate is served and saved", || {
         served(&network).is_some_and(|now| Some(now) != first) && saved() != before
     });
+    another_address_gets_its_own_account(server, &network);
     let renewed = served(&network);
 
     // Values that rule ACME out must not take the certificates away.

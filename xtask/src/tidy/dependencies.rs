@@ -138,6 +138,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "image-store",
             "pki",
             "pod-rules",
+            "streaming",
             "supervisor",
             "traces",
         ],

@@ -252,7 +252,13 @@ impl Connection {
 
         tokio::select! {
             () = upload_until_reset => Ok(()),
-            copied = copy_to_client(from_pod, &self.writer, self.data_stream, &uploaded) => Ok(copied?),
+            copied = copy_to_client(from_pod, &self.writer, self.data_stream, &uploaded) => {
+                // kubectl would end the whole session at an error, which here concerns only this connection.
+                if let Err(error) = copied {
+                    tracing::debug!(%error, port = self.port, "failed to read from a forwarded port");
+                }
+                Ok(())
+            }
         }
     }
 }

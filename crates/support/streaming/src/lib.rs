@@ -4,6 +4,7 @@
 mod error;
 mod port_forward;
 mod remote_command;
+mod reset_filter;
 pub mod spdy;
 mod translation;
 pub mod upgrade;
@@ -11,5 +12,6 @@ pub mod websocket;
 
 pub use error::FrameError;
 pub use remote_command::Streams;
+pub use reset_filter::hide_resets;
 pub use translation::{SPDY, SPDY_PROTOCOL, Translation};
 pub use transport::stream::{Connection, Stream};

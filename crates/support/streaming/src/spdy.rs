@@ -20,7 +20,7 @@ const REFUSED_STREAM: u32 = 3;
 const SYN_STREAM_FIELDS: usize = 10;
 /// The flag of the last frame of a stream's direction.
 const FIN: u8 = 1;
-const HEAD: usize = 8;
+pub(crate) const HEAD: usize = 8;
 /// The limit on control frames. Data frames are streamed and have none.
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 
@@ -51,6 +51,30 @@ pub enum Frame {
     Reset(u32),
     /// To be sent back.
     Ping(u32),
+}
+
+/// What precedes a frame's payload.
+pub(crate) struct Head {
+    /// A data frame's stream ID, or a control frame's version and type.
+    leading: [u8; 4],
+    flags: u8,
+    pub length: usize,
+}
+
+impl Head {
+    pub fn peek(source: &[u8]) -> Option<Head> {
+        let &[a, b, c, d, flags, lengths @ ..] = source.first_chunk::<HEAD>()?;
+        let length = lengths.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
+        Some(Head { leading: [a, b, c, d], flags, length })
+    }
+
+    pub fn is_data(&self) -> bool {
+        self.leading[0] & 0x80 == 0
+    }
+
+    pub fn is_last(&self) -> bool {
+        self.flags & FIN != 0
+    }
 }
 
 /// Reads frames, by default those of a server.
@@ -130,16 +154,12 @@ impl Decoder for Frames {
                 return Ok(None);
             }
 
-            // The first four bytes are a data frame's stream ID, or a control frame's version and type.
-            let Some(&[a, b, c, d, flags, lengths @ ..]) = source.first_chunk::<HEAD>() else {
-                return Ok(None);
-            };
-            let length = lengths.iter().fold(0, |length, byte| length << 8 | usize::from(*byte));
-            let is_data_frame = a & 0x80 == 0;
-            if is_data_frame {
+            let Some(head) = Head::peek(source) else { return Ok(None) };
+            let Head { leading: [a, b, c, d], flags, length } = head;
+            if head.is_data() {
                 source.advance(HEAD);
-                let stream = u32::from_be_bytes([a, b, c, d]);
-                self.data = Some(Data { stream, rest: length, last: flags & FIN != 0 });
+                let stream = u32::from_be_bytes(head.leading);
+                self.data = Some(Data { stream, rest: length, last: head.is_last() });
                 continue;
             }
 

@@ -251,6 +251,11 @@ impl Sender {
         }
     }
 
+    /// Sends a ping. The client's pong is ignored.
+    pub async fn ping(&mut self) -> io::Result<()> {
+        self.send_frame(OpCode::Control(Control::Ping), &[]).await
+    }
+
     /// Sends a pong.
     pub async fn pong(&mut self, ping: &[u8]) -> io::Result<()> {
         self.send_frame(OpCode::Control(Control::Pong), &[ping]).await

@@ -1,7 +1,7 @@
 //! exec, attach and port-forward: gets a streaming URL from the runtime, and relays bytes between it and the client.
 //!
-//! The protocol (SPDY or WebSocket, and its subprotocol) is negotiated by those two and is not inspected. The request
-//! is already authorized.
+//! The protocol (SPDY or WebSocket, and its subprotocol) is negotiated by those two. Only a runtime's report that a forwarded
+//! connection was reset is left out. The request is already authorized.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -177,6 +177,10 @@ async fn start_session(
         StreamRequest::Exec(command) if command.stdin => Some(command.container_id.clone()),
         _ => None,
     };
+    let forwarded_sandbox = match &requested {
+        StreamRequest::PortForward(forward) => Some(forward.pod_sandbox_id.clone()),
+        _ => None,
+    };
 
     let url =
         server.runtime.open_stream(requested).await.map_err(|error| internal_error(error.to_string()))?;
@@ -194,6 +198,12 @@ async fn start_session(
     };
 
     if let Some(runtime) = runtime {
+        let is_spdy = response.headers().get(UPGRADE) == Some(&streaming::SPDY);
+        let runtime: Stream = match forwarded_sandbox {
+            Some(sandbox) if is_spdy => Box::new(streaming::hide_resets(TokioIo::new(runtime), &sandbox)),
+            _ => Box::new(TokioIo::new(runtime)),
+        };
+
         let exec_cleanup = release_exec_processes(server.runtime.clone(), stdin_container);
         let idle_timeout = server.stream_idle_timeout;
         let session = async move {
@@ -378,7 +388,7 @@ async fn release_exec_processes(runtime: Arc<dyn Runtime>, container: Option<Str
 /// Relays bytes both ways until one side closes, then flushes. An idle stream is closed.
 async fn relay_until_closed(
     client: OnUpgrade,
-    runtime: Upgraded,
+    runtime: Stream,
     permit: OwnedSemaphorePermit,
     idle_timeout: Option<Duration>,
 ) {
@@ -391,7 +401,7 @@ async fn relay_until_closed(
     let activity = Notify::new();
     let client = Observed { connection: client, activity: &activity };
     tokio::select! {
-        outcome = relay(client, TokioIo::new(runtime)) => if let Err(error) = outcome {
+        outcome = relay(client, runtime) => if let Err(error) = outcome {
             tracing::debug!(%error, "stream closed with an error");
         },
         () = idle::expired(&activity, idle_timeout) => tracing::debug!("closed an idle stream"),

@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import socket
+import struct
 import subprocess
 import sys
 import termios
@@ -53,6 +54,13 @@ def check_kubectl_forwarding(pod: str) -> None:
     try:
         assert kubectl.stdout
         port = int(kubectl.stdout.readline().split(":")[1].split()[0])
+        with socket.create_connection(("127.0.0.1", port)) as client:
+            with server.accept()[0] as connection:
+                connection.sendall(b"!")
+                assert client.recv(1) == b"!"
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            assert client.recv(1) == b"", "a reset ends this connection, and no other"
+
         requests = [PAYLOAD, b"", PAYLOAD[::-1], b"short"]
         with ThreadPoolExecutor(8) as pool:
             for _ in requests:

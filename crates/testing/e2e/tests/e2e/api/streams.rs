@@ -14,6 +14,10 @@ spec:
     - name: web
       image: skiff.local/busybox:1.35
       command: [sh, -c, "mkdir -p /www; ln -s /bin/busybox /bin/tar; echo served > /www/index.html; exec httpd -f -p 8080 -h /www"]
+    # To close a socket with unread data resets its connection.
+    - name: resetter
+      image: skiff.local/busybox:1.35
+      command: [busybox, nc, -ll, -p, "8081", -e, sh, -c, "dd bs=1 count=1 2>/dev/null"]
     - name: reader
       image: skiff.local/busybox:1.35
       stdin: true
@@ -105,10 +109,12 @@ fn forwards(cluster: &Cluster, way: &str) {
     // A background command opens its output only after the shell has gone on, which could then find the previous run's port.
     std::fs::write(&log, "").expect("a file");
 
-    // Each response is a separate connection within one stream, which ends with its process.
+    // Each response is a separate connection within one stream, which ends with its process, and not with a reset.
     let line = format!(
-        "{kubectl} port-forward -v=4 pod/web :8080 >{log} 2>&1 & forward=$!; \
-         for i in $(seq 600); do port=$(sed -n 's/^Forwarding from 127.0.0.1:\\([0-9]*\\).*/\\1/p' {log}); [ -n \"$port\" ] && break; sleep 0.1; done; \
+        "{kubectl} port-forward -v=4 pod/web :8081 :8080 >{log} 2>&1 & forward=$!; \
+         port_of() {{ sed -n \"s/^Forwarding from 127.0.0.1:\\([0-9]*\\) -> $1/\\1/p\" {log}; }}; \
+         for i in $(seq 600); do port=$(port_of 8080); [ -n \"$port\" ] && break; sleep 0.1; done; \
+         timeout 20 bash -c \"exec 3<>/dev/tcp/127.0.0.1/$(port_of 8081); echo unread >&3; cat <&3 >/dev/null\"; \
          for i in $(seq 20); do curl -sS --fail --max-time 5 http://127.0.0.1:$port/ || {{ cat {log} >&2; exit 1; }}; done; kill $forward; wait $forward; true",
         log = log.display()
     );

@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use host::notify::Watch;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::{mpsc, watch};
@@ -20,6 +20,8 @@ use crate::lifecycle::{RuntimePod, State};
 
 /// Bytes read at once; a longer line is sent in parts.
 const READ_SIZE: usize = 64 << 10;
+/// A line that is further behind the one before it shows that the clock was set back.
+const MAX_DISORDER: SignedDuration = SignedDuration::from_mins(1);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Stream {
@@ -175,6 +177,7 @@ struct Filter {
     stream: Stream,
     bytes_left: Option<u64>,
     at_line_start: bool,
+    last_time: Option<Timestamp>,
 }
 
 impl Filter {
@@ -185,6 +188,7 @@ impl Filter {
             stream: options.stream,
             bytes_left: options.limit,
             at_line_start: true,
+            last_time: None,
         }
     }
 
@@ -210,7 +214,7 @@ impl Filter {
 
         let begin = out.len();
         if self.timestamps && self.at_line_start {
-            write_fixed_width(line.time, out);
+            self.write_time(line.time, out);
             out.push(b' ');
         }
         out.extend_from_slice(&line.text);
@@ -227,10 +231,27 @@ impl Filter {
     }
 
     fn is_old(&self, time: &[u8]) -> bool {
-        let Some(since) = self.since else { return false };
-        let time = std::str::from_utf8(time).ok().and_then(|time| time.parse::<Timestamp>().ok());
-        time.is_some_and(|time| time < since)
+        self.since.is_some_and(|since| parse_time(time).is_some_and(|time| time < since))
     }
+
+    /// containerd stamps stdout and stderr in two threads, and collectors drop a line that is not newer than the last.
+    fn write_time(&mut self, recorded: &[u8], out: &mut Vec<u8>) {
+        let time = parse_time(recorded);
+        if let Some((time, last)) = time.zip(self.last_time)
+            && (SignedDuration::ZERO..MAX_DISORDER).contains(&last.duration_since(time))
+            && let Ok(next) = last.checked_add(SignedDuration::from_nanos(1))
+        {
+            self.last_time = Some(next);
+            return write_fixed_width(next.to_string().as_bytes(), out);
+        }
+
+        self.last_time = time;
+        write_fixed_width(recorded, out);
+    }
+}
+
+fn parse_time(time: &[u8]) -> Option<Timestamp> {
+    str::from_utf8(time).ok()?.parse().ok()
 }
 
 /// Runtimes drop the trailing zeros of a time. With all nine decimals, lines align and sort as text.
@@ -500,6 +521,17 @@ mod tests {
             assert_eq!(read(LOG, query).await, expected, "{query}");
             assert_eq!(read(DOCKER_LOG, query).await, expected, "Docker: {query}");
         }
+    }
+
+    #[tokio::test]
+    async fn timestamps_increase_unless_the_clock_was_set_back() {
+        let times = ["00:05:00.5Z", "01:05:00.4+01:00", "00:05:00.5Z", "00:05:01Z", "00:00:00Z"];
+        let log = String::from_iter(times.map(|time| format!("2026-01-01T{time} stdout F x\n")));
+
+        let shown =
+            ["05:00.500000000", "05:00.500000001", "05:00.500000002", "05:01.000000000", "00:00.000000000"];
+        let expected = String::from_iter(shown.map(|time| format!("2026-01-01T00:{time}Z x\n")));
+        assert_eq!(read(&log, "timestamps=true").await, expected);
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ use transport::cork::Corked;
 use transport::fair::{ConnectionHandle, FairConnectionLimit, raise_open_file_limit};
 use transport::reservation::Listener;
 use transport::sever::{Severable, Severer};
+use transport::tcp;
 
 use crate::authn::{EndedCertificate, PeerCertificate};
 use crate::config::{Config, Serving};
@@ -47,9 +48,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for the headers of an HTTP/1 request, which is also the idle timeout of such a connection. Go's clients reuse
 /// a connection for 90 s, and do not repeat a write that meets its closing.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(90);
-/// How often an idle HTTP/2 connection is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(15);
+/// With the silence before the ping, as long as client-go takes to give up on a server.
+const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// Concurrent requests on one HTTP/2 connection, including watches.
 const MAX_STREAMS: u32 = 250;
 /// Streams that a client may open and reset before the server has accepted them.
@@ -192,8 +192,8 @@ struct Connection {
 impl Connection {
     async fn serve(self, stream: TcpStream) {
         let address = self.address;
-        if let Err(error) = stream.set_nodelay(true) {
-            tracing::debug!(%error, %address, "failed to set TCP_NODELAY");
+        if let Err(error) = tcp::configure_accepted(&stream) {
+            tracing::debug!(%error, %address, "failed to set the options of a connection");
         }
         let local = stream.local_addr().is_ok_and(|own| own.ip() == address.ip() || own.ip().is_loopback());
 
@@ -293,7 +293,7 @@ impl Connection {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_send_buf_size(STREAM_WINDOW as usize)
-            .keep_alive_interval(PING_INTERVAL)
+            .keep_alive_interval(tcp::KEEPALIVE_IDLE)
             .keep_alive_timeout(PING_TIMEOUT);
         builder
     }

@@ -6,7 +6,7 @@ use api_machinery::negotiate::Media;
 use api_machinery::resource::Resource;
 use api_machinery::status::ApiError;
 use api_machinery::unreadable::HEADER;
-use http::{HeaderMap, Method, Uri};
+use http::{HeaderMap, Method, Uri, Version};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -22,6 +22,7 @@ use crate::watch::Selection;
 pub struct Call {
     pub info: RequestInfo,
     pub method: Method,
+    pub version: Version,
     /// The path and the query, as they were sent.
     pub target: Uri,
     /// Path segments after the subresource.

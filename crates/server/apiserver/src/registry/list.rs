@@ -20,6 +20,7 @@ use crate::call::query::{ListOptions, ResourceVersionMatch};
 use crate::limits;
 use crate::memory::Tenant;
 use crate::storage::store_error;
+use crate::types::Sender;
 use crate::watch::{CachedObject, ResourceCache, Selection, Start, WatchPlan, batch_length};
 
 /// Items that are read from the store at a time.
@@ -319,6 +320,7 @@ pub async fn watch(registry: &Registry, call: &ResourceCall) -> Result<Reply, Ap
         selection,
         start,
         bookmarks: options.bookmarks,
+        has_no_pings: call.sender != Sender::InProcess && call.version < http::Version::HTTP_2,
         // Upstream defaults `sendInitialEvents` for a watch without a revision, so that gets the bookmark too.
         mark_initial_end: start == Start::Initial && options.bookmarks,
         placeholders: call.accepts_placeholders(),

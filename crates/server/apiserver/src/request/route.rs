@@ -57,7 +57,8 @@ pub async fn find(
     let method = parts.method.clone();
     let target = parts.uri.clone();
     let headers = std::mem::take(&mut parts.headers);
-    let call = Call { info, rest, query, user, sender, method, target, headers, deadline };
+    let call =
+        Call { info, rest, query, user, sender, method, version: parts.version, target, headers, deadline };
     if !call.info.is_resource {
         return Ok(Route::Document(call));
     }

@@ -15,6 +15,7 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use streaming::{FrameError, upgrade, websocket};
 use tokio_util::sync::CancellationToken;
+use transport::tcp::KEEPALIVE_IDLE;
 
 use crate::body::full;
 use crate::call::ResourceCall;
@@ -151,6 +152,7 @@ async fn send_body(
                 }
             }
             ping = sender.next_ping() => sender.pong(&ping).await?,
+            () = tokio::time::sleep(KEEPALIVE_IDLE) => sender.ping().await?,
         }
     }
 }

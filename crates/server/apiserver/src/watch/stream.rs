@@ -67,6 +67,8 @@ pub struct WatchPlan {
     pub start: Start,
     /// `allowWatchBookmarks`.
     pub bookmarks: bool,
+    /// Whether only bookmarks can keep a load balancer from closing the idle connection.
+    pub has_no_pings: bool,
     /// Send `k8s.io/initial-events-end` after the initial events.
     pub mark_initial_end: bool,
     /// Whether the client accepts placeholders for unreadable objects.
@@ -76,6 +78,10 @@ pub struct WatchPlan {
 }
 
 impl WatchPlan {
+    fn bookmark_interval(&self) -> Duration {
+        if self.has_no_pings { transport::tcp::KEEPALIVE_IDLE } else { BOOKMARK_INTERVAL }
+    }
+
     /// The watch, written by `render`, until `shutdown`.
     pub fn into_request(
         self,
@@ -204,7 +210,7 @@ impl Watcher {
             skip_until,
             sent_revision,
             deadline: now + request.plan.timeout,
-            bookmark_at: now + BOOKMARK_INTERVAL,
+            bookmark_at: now + request.plan.bookmark_interval(),
             ended: false,
             request,
         };
@@ -253,9 +259,12 @@ impl Watcher {
                 () = self.request.shutdown.cancelled() => return self.end().await,
                 () = tokio::time::sleep_until(self.deadline) => return self.end().await,
                 () = tokio::time::sleep_until(self.bookmark_at), if self.request.plan.bookmarks => {
-                    self.bookmark_at = Instant::now() + BOOKMARK_INTERVAL;
+                    self.bookmark_at = Instant::now() + self.request.plan.bookmark_interval();
                     if let Some(bytes) = self.report_progress().await {
                         return Some(bytes);
+                    }
+                    if self.request.plan.has_no_pings && !self.ended {
+                        return Some(self.bookmark(self.sent_revision, false));
                     }
                 }
             }

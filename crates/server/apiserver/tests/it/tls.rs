@@ -357,6 +357,47 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
+/// Each client sends its request and then nothing, and must be sent something before a load balancer's 20 seconds are over.
+#[tokio::test]
+async fn idle_streams_are_kept_alive() {
+    const WATCH: &str = "GET /api/v1/namespaces/none/pods?watch=true&sendInitialEvents=false&resourceVersionMatch=NotOlderThan";
+    const WEBSOCKET: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\n\
+                             Sec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==";
+    let http2 = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
+    let bookmarks = format!("{WATCH}&allowWatchBookmarks=true HTTP/1.1\r\nHost: localhost\r\n\r\n");
+    let websocket = format!("{WATCH} HTTP/1.1\r\nHost: localhost\r\n{WEBSOCKET}\r\n\r\n");
+    let cases: [(Version, &[u8], &[u8], &[u8]); 3] = [
+        (Version::Http2, &http2, &frame(4, 1, 0, &[]), &frame(6, 0, 0, &[0; 8])[..9]),
+        (Version::Http1, bookmarks.as_bytes(), b"\r\n\r\n", b"BOOKMARK"),
+        (Version::Http1, websocket.as_bytes(), b"\r\n\r\n", &[0x89, 0]),
+    ];
+
+    let secured = Secured::start(Fixture::new().await, Config::default()).await;
+    for (version, request, response, sign_of_life) in cases {
+        let mut stream = secured.client(version).await.connect().await.expect("a connection");
+        stream.write_all(request).await.expect("sent");
+        read_until(&mut stream, response).await;
+
+        // The second one comes although the cluster's revision has not changed.
+        let rounds = if matches!(version, Version::Http1) { 2 } else { 1 };
+        for _ in 0..rounds {
+            tokio::time::pause();
+            tokio::time::sleep(Duration::from_secs(19)).await;
+            tokio::time::resume();
+            read_until(&mut stream, sign_of_life).await;
+        }
+    }
+    secured.stop().await;
+}
+
+async fn read_until(stream: &mut TlsStream<TcpStream>, end: &[u8]) {
+    let mut received = Vec::new();
+    while !received.ends_with(end) {
+        let byte = tokio::time::timeout(Duration::from_secs(10), stream.read_u8()).await;
+        received.push(byte.unwrap_or_else(|_| panic!("no {end:?} in {received:?}")).expect("a byte"));
+    }
+}
+
 /// `GET / HTTP/2` by a client that resets it at once, over and over.
 #[tokio::test]
 async fn a_flood_of_resets_ends_its_connection_only() {

@@ -244,6 +244,7 @@ impl CrdFinalizer {
             info,
             sender: Sender::InProcess,
             method: Method::DELETE,
+            version: http::Version::default(),
             target: Uri::default(),
             rest: Vec::new(),
             query: Query::default(),

@@ -6,6 +6,11 @@ on:
   schedule:
     - cron: "17 4 * * 1"
   workflow_call:
+    inputs:
+      advisories-only:
+        description: A newer patch release of an image is no failure
+        type: boolean
+        default: false
   workflow_dispatch:
 
 permissions:
@@ -34,4 +39,4 @@ jobs:
         run: |
           "$CONDA/bin/conda" create --yes --quiet --prefix "$RUNNER_TEMP/grype" --override-channels --channel conda-forge grype=0.110.0
           echo "$RUNNER_TEMP/grype/bin" >>"$GITHUB_PATH"
-      - run: scripts/checks/image-advisories
+      - run: scripts/checks/image-advisories ${{ inputs.advisories-only && '--advisories-only' || '' }}

@@ -11,6 +11,9 @@ permissions:
 jobs:
   advisories:
     uses: ./.github/workflows/advisories.yaml
+    with:
+      # Or any upstream release could hold up a security fix.
+      advisories-only: true
 
   packages:
     runs-on: ubuntu-24.04

@@ -58,7 +58,12 @@ fn only_what_a_maintainer_can_fix_fails_the_check() {
     let output = check(&[], "latest", &library).expect("a library's advisory passes");
     assert!(output.contains("note: CVE-1"), "{output}");
 
+    let output =
+        check(&["--advisories-only"], "v3.7.999", &library).expect("a newer patch blocks no release");
+    assert!(output.contains("0 of "), "{output}");
+
     let own = report_about("github.com/traefik/traefik/v3");
+    check(&["--advisories-only"], "latest", &own).expect_err("an advisory blocks a release");
     for (newer_tag, report, expected) in [
         ("latest", own.as_str(), "error: CVE-1"),
         ("v3.7.999", library.as_str(), "error: v3.7.999 is a newer patch release"),

@@ -123,15 +123,22 @@ impl Handlers {
     ) -> Result<(Status, Connection)> {
         let (mut command, executable) = self.command(instance, bundle)?;
         let is_external = instance.program.is_some();
-        let mut directory = bundle;
+        let exec_directory = match start {
+            Start::Exec { directory, .. } | Start::ExecSync { directory } => Some(directory),
+            Start::Sandbox | Start::Container { .. } => None,
+        };
+        let directory = exec_directory.unwrap_or(bundle);
+        if is_external {
+            command = command.args(oci_log::flags(directory));
+        }
+
         let mut starts_separately = false;
-        if let Start::Exec { directory: own, .. } | Start::ExecSync { directory: own } = start {
-            directory = own;
+        if exec_directory.is_some() {
             command = command.args(["exec", "--process"]).args([directory.join(PROCESS_FILE)]);
         } else if is_external && !hides_processes(instance) {
             // The calls of containerd. Wrappers such as NVIDIA's change the bundle only for `create`.
             starts_separately = true;
-            command = command.args(oci_log::flags(bundle)).args(["create", "--bundle"]).args([bundle]);
+            command = command.args(["create", "--bundle"]).args([bundle]);
         } else {
             // Without `--bundle`, gVisor takes the working directory.
             command = command.args(["run"]);
@@ -164,9 +171,9 @@ impl Handlers {
         let reported = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
         let status = reported.context("the OCI runtime did not finish")??;
         let mut status = status.context("the monitor exited; see the runtime's log")?;
-        if starts_separately
+        if is_external
             && !status.error.is_empty()
-            && let Some(logged) = oci_log::last_error(bundle)
+            && let Some(logged) = oci_log::last_error(directory)
         {
             status.error = logged;
         }

@@ -1,6 +1,7 @@
-//! The log in which an external OCI runtime reports why it could not create or start a container.
+//! The log in which an external OCI runtime reports why it could not start a container or an exec.
 //!
-//! NVIDIA's runtime writes its errors nowhere else. Without the file, runc's warnings would end up in the container's log.
+//! NVIDIA's runtime writes its errors nowhere else. Without the file, runc's warnings would end up in the container's log, or
+//! in the output of an exec.
 
 use std::ffi::OsString;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,14 +21,14 @@ struct Entry {
     msg: String,
 }
 
-/// The global flags that make a runtime log into the bundle.
-pub fn flags(bundle: &Path) -> [OsString; 4] {
-    ["--log".into(), bundle.join(FILE).into(), "--log-format".into(), "json".into()]
+/// The global flags that make a runtime log into the directory of its process.
+pub fn flags(directory: &Path) -> [OsString; 4] {
+    ["--log".into(), directory.join(FILE).into(), "--log-format".into(), "json".into()]
 }
 
 /// `None` if the runtime has logged no error. What it wrote to standard error is then all that is known.
-pub fn last_error(bundle: &Path) -> Option<String> {
-    let log = read_end(&bundle.join(FILE)).ok()?;
+pub fn last_error(directory: &Path) -> Option<String> {
+    let log = read_end(&directory.join(FILE)).ok()?;
     let lines = log.rsplit(|byte| *byte == b'\n');
     let mut entries = lines.filter_map(|line| serde_json::from_slice::<Entry>(line).ok());
     let entry = entries.find(|entry| matches!(entry.level.as_str(), "error" | "fatal"))?;

@@ -11,6 +11,7 @@ use libcontainer::container::{ContainerStatus, State};
 use libcontainer::validator::Validator;
 use oci_spec::runtime::{LinuxSeccomp, Spec};
 
+use crate::hooks::Stage;
 use crate::launch::{Launch, Purpose};
 use crate::seccomp::{self, Filter};
 use crate::{INIT_FILE, SECCOMP_FILE, SPEC_FILE, cgroup, executable, namespaces};
@@ -98,8 +99,8 @@ fn run(flags: Flags) -> Result<()> {
         }
         Command::Delete { id } => {
             let state = State::new(&id, ContainerStatus::Stopped, None, flags.bundle);
-            let hooks = spec.hooks().as_ref().and_then(|hooks| hooks.poststop().as_ref());
-            Ok(libcontainer::hooks::run_hooks(hooks, Some(&state), None, None, None)?)
+            let hooks = spec.hooks().as_ref().and_then(|hooks| hooks.poststop().as_deref());
+            Stage { name: "poststop", ..Stage::default() }.run(hooks, &state)
         }
         Command::CreateNamespaces { id } => namespaces::create_user_and_network(&spec)
             .with_context(|| format!("failed to create the user namespace of sandbox {id}")),

@@ -11,7 +11,6 @@ use host::containers::setup;
 use host::files::descriptor_path;
 use host::process::Identity;
 use libcontainer::container::{ContainerStatus, State};
-use libcontainer::hooks::run_hooks;
 use libcontainer::namespaces::Namespaces;
 use libcontainer::syscall::syscall::create_syscall;
 use nix::sched::CloneFlags;
@@ -20,6 +19,7 @@ use rustix::fs::{FileType, Mode};
 use rustix::io::Errno;
 use rustix::process::{DumpableBehavior, Pid, Signal, WaitOptions};
 
+use crate::hooks::{Stage, state_inside};
 use crate::mount_points::ContainerRoot;
 use crate::mounts::MountPlan;
 use crate::process::{FinalSteps, MAX_REPORT_BYTES, report};
@@ -77,8 +77,8 @@ impl Launch<'_> {
             check_for_report(&errors_reader)?;
 
             state.status = ContainerStatus::Running;
-            let hooks = spec.hooks().as_ref().and_then(|hooks| hooks.poststart().as_ref());
-            run_hooks(hooks, Some(&state), Some(self.bundle), None, None).context("a poststart hook failed")
+            let hooks = spec.hooks().as_ref().and_then(|hooks| hooks.poststart().as_deref());
+            self.stage("poststart").run(hooks, &state)
         });
 
         if started.is_err() {
@@ -89,14 +89,17 @@ impl Launch<'_> {
         started
     }
 
+    /// A stage whose hooks run on the host.
+    fn stage(&self, name: &'static str) -> Stage<'_> {
+        Stage { name, directory: Some(self.bundle), ..Stage::default() }
+    }
+
     /// Runs the hooks that the third process waits for, and lets it execute its command.
     fn release(&self, spec: &Spec, state: &State, mut steps: &UnixStream) -> Result<()> {
         if let Some(hooks) = spec.hooks() {
             steps.read_exact(&mut [0]).ok().context(KILLED_MESSAGE)?;
-            for stage in [hooks.prestart(), hooks.create_runtime()] {
-                run_hooks(stage.as_ref(), Some(state), Some(self.bundle), None, None)
-                    .context("a hook failed")?;
-            }
+            self.stage("prestart").run(hooks.prestart().as_deref(), state)?;
+            self.stage("createRuntime").run(hooks.create_runtime().as_deref(), state)?;
             steps.write_all(&[0])?;
         }
 
@@ -199,14 +202,8 @@ fn set_up_process(
     if let Some(hooks) = spec.hooks() {
         wait_for_release(steps)?;
         let directory = descriptor_path(&rootfs.root);
-        run_hooks(
-            hooks.create_container().as_ref(),
-            Some(state),
-            Some(&directory),
-            Some(nix::unistd::getpid()),
-            None,
-        )
-        .context("a createContainer hook failed")?;
+        let stage = Stage { name: "createContainer", directory: Some(&directory), ..Stage::default() };
+        stage.run(hooks.create_container().as_deref(), &state_inside(state))?;
     }
 
     if let Some(console) = console

@@ -14,6 +14,7 @@ mod copy_up;
 mod detached_root;
 mod devices;
 pub mod executable;
+mod hooks;
 mod launch;
 pub mod mount_attributes;
 mod mount_points;

@@ -16,6 +16,7 @@ use oci_spec::runtime::{Hook, Process, Spec};
 use offload::PathExt;
 use rustix::fs::{Access, AtFlags, CWD};
 
+use crate::hooks::{Stage, state_inside};
 use crate::seccomp::Filter;
 
 /// It fits into any pipe, so a report never blocks.
@@ -28,7 +29,7 @@ const EXEC_FAILED_CODE: i32 = 255;
 pub struct FinalSteps<'a> {
     process: &'a Process,
     seccomp: Option<&'a Filter>,
-    start_hooks: Option<&'a Vec<Hook>>,
+    start_hooks: Option<&'a [Hook]>,
     state: State,
     may_set_groups: bool,
     has_fixed_attributes: bool,
@@ -46,7 +47,7 @@ impl<'a> FinalSteps<'a> {
         Ok(Self {
             process: spec.process().as_ref().context("the spec has no process")?,
             seccomp,
-            start_hooks: spec.hooks().as_ref().and_then(|hooks| hooks.start_container().as_ref()),
+            start_hooks: spec.hooks().as_ref().and_then(|hooks| hooks.start_container().as_deref()),
             state: State { status: ContainerStatus::Created, ..state.clone() },
             may_set_groups: std::fs::read("/proc/self/setgroups")?.starts_with(b"allow"),
             has_fixed_attributes: spec
@@ -162,15 +163,8 @@ impl<'a> FinalSteps<'a> {
         }
 
         if self.start_hooks.is_some() {
-            let default_env = libcontainer::utils::parse_env(variables);
-            let pid = nix::unistd::getpid();
-            libcontainer::hooks::run_hooks(
-                self.start_hooks,
-                Some(&self.state),
-                None,
-                Some(pid),
-                Some(&default_env),
-            )?;
+            let stage = Stage { name: "startContainer", directory: None, default_env: variables };
+            stage.run(self.start_hooks, &state_inside(&self.state))?;
         }
         Ok(command)
     }

@@ -8,7 +8,7 @@ use crate::node::{Node, Pod, directory, isolated, shell};
 const WRAPPER: &str = r#"#!/bin/sh
 for word; do
   case $previous in --bundle) bundle=$word ;; --log) log=$word ;; esac
-  case $word in create | start) subcommand=$word ;; esac
+  case $word in create | start | exec) subcommand=$word ;; esac
   previous=$word
 done
 if [ -e "$0.fails-$subcommand" ] && [ -e "$(dirname "$log")/has-gpu" ]; then
@@ -20,6 +20,7 @@ if [ "$subcommand" = create ] && grep -q GPU=wanted "$bundle/config.json"; then
   touch "$bundle/has-gpu"
   [ ! -e "$0.fails-create" ] || exec "$0" "$@"
 fi
+[ "$subcommand" != exec ] || echo '{"level":"warning","msg":"of the node"}' >>"${log:-/dev/stderr}"
 exec runc "$@"
 "#;
 
@@ -46,6 +47,10 @@ fn nvidias_runtime_is_found_and_can_change_the_container() {
 
         pod.container.tty = true;
         assert_eq!(node.output_of(&pod).await.trim_end(), "added");
+
+        // Its own messages are no part of an exec's output.
+        let id = node.start_pod(&gpu_pod("sleep 600")).await.unwrap().container;
+        assert_eq!(node.exec(&id, "echo result").await, "result\n");
     });
 }
 

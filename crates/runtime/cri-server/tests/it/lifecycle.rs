@@ -107,16 +107,46 @@ fn failures_are_reported_as_by_runc() {
     });
 }
 
+fn noisy_hook(stage: &str, script: &str) -> serde_json::Value {
+    let script = format!("echo on stdout; echo on stderr >&2; {script}");
+    serde_json::json!({"hookName": stage, "path": "/bin/sh", "args": ["sh", "-c", script]})
+}
+
+#[test]
+fn the_error_of_a_start_has_the_output_of_the_hook_that_failed() {
+    isolated(async {
+        let node = Node::builtin().await;
+        shell("mkdir /run/cdi").await;
+        let mut pod = Pod::running("sleep 600");
+        pod.container.cdi_devices = vec![CdiDevice { name: "example.test/card=0".into() }];
+
+        for stage in ["prestart", "createRuntime", "createContainer", "startContainer", "poststart"] {
+            let device =
+                serde_json::json!({"name": "0", "containerEdits": {"hooks": [noisy_hook(stage, "exit 3")]}});
+            let spec =
+                serde_json::json!({"cdiVersion": "0.7.0", "kind": "example.test/card", "devices": [device]});
+            std::fs::write("/run/cdi/card.json", spec.to_string()).unwrap();
+
+            let refusal = node.refusal(&pod).await;
+            let expected = format!(
+                "the {stage} hook /bin/sh failed: exit status: 3, with the output: on stdout\non stderr"
+            );
+            assert!(refusal.ends_with(&expected), "{refusal}");
+            node.remove_all_pods().await;
+        }
+    });
+}
+
 #[test]
 fn a_cdi_device_brings_its_nodes_mounts_variables_and_hooks() {
     isolated(async {
         let node = Node::builtin().await;
         let record = directory().join("hooks");
         let stages = ["createRuntime", "createContainer", "poststart", "poststop"];
-        let hooks = stages.map(|stage| {
-            let script = format!("grep -q bundle && echo {stage} >> {}", record.display());
-            serde_json::json!({"hookName": stage, "path": "/bin/sh", "args": ["sh", "-c", script]})
-        });
+        let mut hooks = Vec::from(stages.map(|stage| {
+            noisy_hook(stage, &format!("grep -q bundle && echo {stage} >> {}", record.display()))
+        }));
+        hooks.push(noisy_hook("startContainer", "true"));
         let spec = serde_json::json!({
             "cdiVersion": "0.7.0",
             "kind": "example.test/card",

@@ -1,6 +1,7 @@
 //! What the built-in container runtime needs of Linux and cannot do in safe Rust, and its monitor program.
 
 pub mod device_filter;
+pub mod hooks;
 pub mod installed;
 pub mod overlay;
 pub mod protocol;

@@ -100,7 +100,11 @@ impl BridgeRepairer {
         let repair = on_bridge(&bridge, PodBridge::repair).await?;
         drop(lock);
         for change in &repair.changes {
-            tracing::info!(%change, "repaired the pods' bridge");
+            if repair.was_in_use {
+                tracing::info!(%change, "repaired the pods' bridge");
+            } else {
+                tracing::debug!(%change, "set up the pods' bridge");
+            }
         }
 
         bridge.mac = repair.mac.unwrap_or(bridge.mac);

@@ -59,6 +59,21 @@ async fn pods_of_the_runtime_and_of_the_plugins_are_connected_again_after_each_c
 }
 
 #[tokio::test]
+async fn a_bridge_that_a_runtime_is_still_creating_was_not_in_use() {
+    let node = Node::new(DUAL_STACK).await;
+    let subnets: Vec<_> = DUAL_STACK.iter().map(|cidr| cidr.parse().unwrap()).collect();
+    let repair = || PodBridge::new("skiff-pods", &subnets).repair(&RouteSocket::open().unwrap()).unwrap();
+
+    shell("ip link add skiff-pods type bridge").await;
+    let first = repair();
+    assert!(!first.changes.is_empty() && !first.was_in_use, "{first:?}");
+
+    let pod = node.pod("first");
+    node.attach(&pod).await;
+    assert!(repair().was_in_use);
+}
+
+#[tokio::test]
 async fn no_bridge_is_created_for_a_node_without_pods() {
     let _node = Node::new(DUAL_STACK).await;
     let bridge = PodBridge::new("skiff-pods", &["10.42.0.0/24".parse().unwrap()]);

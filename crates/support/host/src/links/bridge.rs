@@ -39,6 +39,8 @@ pub struct PodBridge {
 pub struct Repair {
     /// What was wrong.
     pub changes: Vec<Change>,
+    /// Whether a pod had been attached. Until then, a runtime may be halfway through creating the bridge.
+    pub was_in_use: bool,
     /// The number of pods' ports.
     pub ports: usize,
     /// The bridge's MAC address, if it existed.
@@ -145,6 +147,7 @@ impl PodBridge {
     pub fn repair(&self, socket: &RouteSocket) -> Result<Repair, LinkError> {
         let mut observed = Observed { links: socket.links()?, ..Observed::default() };
         let mut repair = Repair { ports: self.ports(&observed.links).count(), ..Repair::default() };
+        repair.was_in_use = self.ports(&observed.links).any(|port| !port.alias.is_empty());
         match self.find(&observed.links) {
             Some(bridge) => {
                 repair.mac = bridge.mac;

@@ -103,6 +103,11 @@ impl Paths {
         KnownMounts::new(self.agent_dir().join("known-mounts"))
     }
 
+    /// The mount points that matter only as long as one pod exists.
+    pub fn known_mounts_of_pod(&self, uid: &str) -> KnownMounts {
+        KnownMounts::new(self.pod_dir(uid).join("known-mounts"))
+    }
+
     pub fn pulled_images(&self) -> PathBuf {
         self.agent_dir().join("pulled-images.json")
     }

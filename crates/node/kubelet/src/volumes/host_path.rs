@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use api_client::events::EventType;
-use host::known_mounts::{MissingMount, is_volatile};
+use host::known_mounts::{KnownMounts, MissingMount, is_volatile};
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use offload::PathExt;
 use offload::fs::File;
@@ -126,6 +126,18 @@ fn was_mounted_before(pod: &Pod, volume: &Volume) -> bool {
         .any(|mount| mount.name == volume.name)
 }
 
+/// Whether a path is on a tmpfs, or would be created on one.
+fn is_in_memory(path: &Path) -> bool {
+    matches!(path.ancestors().find_map(|path| host::system::file_system_id(path).ok()), Some(None))
+}
+
+/// A full disk must not keep pods from starting, so a failure is only logged.
+pub(super) fn remember_mount(known: &KnownMounts, path: &Path) {
+    if let Err(error) = known.remember(path) {
+        tracing::warn!(%error, path = %path.display(), "failed to record the mount point of a volume's disk");
+    }
+}
+
 impl VolumeManager {
     /// Creates or checks the path of a hostPath volume. It is not created while its disk is missing.
     pub(super) fn prepare_host_path(
@@ -145,7 +157,9 @@ impl VolumeManager {
         }
 
         let failed = |source| HostPathError::Create { path: path.to_owned(), source };
-        match self.paths.known_mounts().find_missing(path).map_err(failed)? {
+        let of_pod = self.paths.known_mounts_of_pod(uid(pod));
+        let missing = self.paths.known_mounts().find_missing(path).map_err(failed)?;
+        match missing.or(of_pod.find_missing(path).map_err(failed)?) {
             Some(missing) if !path.is_present() => {
                 return Err(HostPathError::DiskNotMounted { path: path.to_owned(), missing });
             }
@@ -154,6 +168,8 @@ impl VolumeManager {
                 let note = format!("hostPath {} may lack its data: {missing}", path.display());
                 self.events.pod_event(pod, EventType::Warning, "VolumeDataMissing", note);
             }
+            // It holds nothing that a later pod could miss, so its record goes with this pod.
+            None if is_in_memory(path) => remember_mount(&of_pod, path),
             None => self.remember_disk(path),
         }
 

@@ -149,11 +149,8 @@ impl VolumeManager {
             .join(format!("{}.without-disk", volume.name))
     }
 
-    /// A full disk must not keep pods from starting, so a failure is only logged.
     pub(super) fn remember_disk(&self, path: &Path) {
-        if let Err(error) = self.paths.known_mounts().remember(path) {
-            tracing::warn!(%error, path = %path.display(), "failed to record the mount point of a volume's disk");
-        }
+        host_path::remember_mount(&self.paths.known_mounts(), path);
     }
 
     /// Fails, and reports that on the PVC, if the volume's data is missing and nobody has accepted that.

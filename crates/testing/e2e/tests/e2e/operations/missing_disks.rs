@@ -80,6 +80,12 @@ fn nothing_is_created_in_the_place_of_a_disk_that_is_not_mounted() {
     names.iter().for_each(|name| server.fill_table(name));
     server.run("skiff snapshot save");
 
+    // A tmpfs is known only to the pod that uses it.
+    server.run("mkdir /mnt/memory; mount -t tmpfs memory /mnt/memory");
+    server.apply(&[database("cache", "hostPath: {path: /mnt/memory/cache, type: DirectoryOrCreate}")]);
+    server.wait_for_table("cache", "new");
+    server.run("cd /var/lib/skiff/agent; grep -q /mnt/memory pods/*/known-mounts/* && ! grep /mnt/memory known-mounts/*");
+
     server.run("skiff stop; umount /mnt/big; systemctl start skiff-server");
     server.wait_for("skiff kubectl get --raw /readyz", "ok");
     server.apply(&[database_with_claim("later", "big")]);

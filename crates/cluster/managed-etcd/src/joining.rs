@@ -142,8 +142,8 @@ pub struct Learner<'a> {
 impl Learner<'_> {
     /// Runs etcd until it votes, or the cluster drops it.
     pub async fn promote(&self, program: &Program, tuning: &Tuning) -> Result<Promotion> {
-        if let Some(cluster) = self.oldest_voter_version().await?
-            && !Requirement::Cluster(cluster).allows(program.version.minor)
+        if let Some(oldest) = self.oldest_voter_version().await?
+            && !Requirement::beside(oldest).allows(program.version.minor)
         {
             return Ok(Promotion::Unfit);
         }
@@ -187,11 +187,11 @@ impl Learner<'_> {
     }
 
     /// Asks the members themselves: a join that is resumed has no description of the cluster, and may have chosen any etcd.
-    async fn oldest_voter_version(&self) -> Result<Option<Minor>> {
+    async fn oldest_voter_version(&self) -> Result<Option<Version>> {
         let mut versions = Vec::new();
         for url in &self.record.voters {
             match EtcdAdmin::new(url, &self.tls)?.without_quorum().status().await {
-                Ok(status) => versions.extend(Version::parse(&status.version).map(|version| version.minor)),
+                Ok(status) => versions.extend(Version::parse(&status.version)),
                 // A learner that has run may vote by now, and the others may be waiting for it.
                 Err(error) if self.files.has_data() => tracing::info!(%error, "a member does not respond"),
                 Err(error) => {

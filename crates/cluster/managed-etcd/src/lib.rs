@@ -2,7 +2,7 @@
 //!
 //! `server` drives a server's start, and `command` is `skiff etcd`. Below them, `joining` and `service` are the two sides of
 //! a join, `member` keeps the member running, and `nodes` removes the members of deleted Nodes. All of these use
-//! `membership` to change the cluster, `program` to choose an etcd, `process` and `account` to run it, and `files` for its state. `plan`,
+//! `membership` to change the cluster, `program` and `readiness` to choose an etcd, `process` and `account` to run it, and `files` for its state. `plan`,
 //! `settings` and `version` are pure.
 
 #[macro_use]
@@ -25,6 +25,7 @@ mod plan;
 mod process;
 mod program;
 mod protocol;
+mod readiness;
 mod server;
 mod service;
 mod settings;

@@ -9,9 +9,11 @@ use host::process::{Command, LinuxRunner, Runner as _};
 use offload::PathExt;
 
 use crate::files::{self, MemberFiles};
+use crate::membership::Membership;
+use crate::protocol::client_url;
 use crate::sources::Sources;
-use crate::version::{Requirement, V3_4, V3_5, Version};
-use crate::{database, exit};
+use crate::version::{READY_FOR_3_6, Requirement, V3_4, V3_5, V3_6, Version};
+use crate::{database, exit, readiness};
 
 /// The program from an image, below the data directory. The file with the extension `image` has that image's name.
 const OWN_COPY: &str = "server/programs/etcd";
@@ -70,12 +72,22 @@ impl Program {
     }
 }
 
-/// Refuses the installed etcd if it must not run on this data directory of etcd, which another program supervises.
+/// Refuses the installed etcd if it must not run on this data directory of etcd, which another program supervises. Otherwise
+/// records its version beside the directory, for the next check.
 pub async fn check_installed_etcd(data: &Path) -> Result<()> {
-    if let Some(version) = read_database(data).version {
-        Program::installed().await?.check(Requirement::Cluster(version))?;
-    }
-    Ok(())
+    let record = data.with_file_name("last-version.json");
+    let requirement = match read_database(data).version {
+        // Stored data: 0.5 recorded no version.
+        Some(V3_5) => match readiness::read_last_version(&record)? {
+            Some(last) if last >= READY_FOR_3_6 => Requirement::Cluster(V3_5),
+            _ => Requirement::NotReadyFor3_6,
+        },
+        Some(version) => Requirement::Cluster(version),
+        None => Requirement::Any,
+    };
+
+    let program = Program::installed().await?.check(requirement)?;
+    readiness::record_last_version(&record, program.version)
 }
 
 /// A database that cannot be read does not keep etcd from starting, which may still recover from its WAL.
@@ -153,17 +165,36 @@ impl Programs {
         self.fetch(requirement, reason).await
     }
 
+    /// What limits a program that the member has not had. A cluster of 3.5 must be ready before it gets 3.6.
+    async fn requirement_of_change(&self, of_data: Requirement) -> Result<Requirement> {
+        let config = files::read_if_exists(&self.files.config_path())?;
+        let has_run_3_6 =
+            config.is_some_and(|config| !config.is_empty() && !config.contains(SETTING_BEFORE_3_6));
+        if of_data != Requirement::Cluster(V3_5) || has_run_3_6 {
+            return Ok(of_data);
+        }
+
+        let address = self.files.read_record()?.context("the member's record is gone")?.address;
+        let cluster = Membership::new(&client_url(address), self.files.client_tls(address)?)?;
+        Ok(readiness::requirement_of_3_5(&cluster).await)
+    }
+
     /// The etcd for the member's data. If the one that it had no longer fits, as after an upgrade of the distribution, another is taken.
     pub async fn for_member(&self) -> Result<Program> {
-        let requirement = requirement_of_data(&self.files)?;
+        let mut requirement = requirement_of_data(&self.files)?;
         if let Some(image) = self.pinned_image() {
+            if self.own_image()?.as_deref() != Some(image) {
+                requirement = self.requirement_of_change(requirement).await?;
+            }
             return self.take_pinned(image, requirement).await;
         }
 
         let own = self.own_copy();
         let usual = if own.is_present() {
             match Program::from_path(&own).await {
-                Err(damaged) => return self.fetch(requirement, damaged).await,
+                Err(damaged) => {
+                    return self.fetch(self.requirement_of_change(requirement).await?, damaged).await;
+                }
                 program => program,
             }
         } else {
@@ -175,6 +206,12 @@ impl Programs {
                 install_command("etcd-server")
             )
         })?;
+
+        // The cluster was ready for the own copy when that was taken. The installed program changes unasked.
+        let is_unasked_upgrade = !usual.is_own_copy() && usual.version.minor >= V3_6;
+        if is_unasked_upgrade || !requirement.allows(usual.version.minor) {
+            requirement = self.requirement_of_change(requirement).await?;
+        }
         let unfit = match usual.check(requirement) {
             Ok(program) => return Ok(program),
             Err(unfit) => unfit,

@@ -9,7 +9,7 @@ use data_dir::layout::{CA, ENCRYPTION_KEYS, NODE_TOKEN, SERVICE_ACCOUNT_KEY};
 use serde::{Deserialize, Serialize};
 
 use crate::settings::Settings;
-use crate::version::Minor;
+use crate::version::{Minor, Requirement, V3_5};
 
 pub const CLIENT_PORT: u16 = 2379;
 pub const PEER_PORT: u16 = 2380;
@@ -54,9 +54,23 @@ pub struct ClusterDescription {
     pub version: String,
     /// etcd's cluster version, once the member has stored it.
     pub etcd: Option<Minor>,
+    /// Whether a cluster of 3.5 takes a member of 3.6. For 0.5: it does not say.
+    #[serde(default)]
+    pub is_ready_for_3_6: bool,
     pub settings: Settings,
     /// From [`SharedPassphrase::describe`]. For 0.5: it sends none.
     pub passphrase: Option<String>,
+}
+
+impl ClusterDescription {
+    /// The versions of etcd with which a server may join.
+    pub fn requirement(&self) -> Requirement {
+        match self.etcd {
+            Some(V3_5) if !self.is_ready_for_3_6 => Requirement::NotReadyFor3_6,
+            Some(version) => Requirement::Cluster(version),
+            None => Requirement::Any,
+        }
+    }
 }
 
 /// A server that wants to join. It listens on etcd's ports during the request.

@@ -370,8 +370,7 @@ impl HighAvailability {
             small_code::spawn_blocking(move || own.check(&description)).await??;
         }
 
-        let requirement = cluster.etcd.map_or(Requirement::Any, Requirement::Cluster);
-        let program = self.programs.for_new_member(requirement).await?;
+        let program = self.programs.for_new_member(cluster.requirement()).await?;
         let etcd = program.version.minor;
         let record = joining::join_as_learner(session, &self.files, local, settings, etcd).await?;
 

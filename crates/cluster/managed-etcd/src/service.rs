@@ -27,12 +27,12 @@ use tokio::net::TcpStream;
 
 use crate::files::{self, MemberFiles};
 use crate::membership::{ChangeError, Membership};
-use crate::program;
 use crate::protocol::{
     ADD_SERVER, Admission, CLIENT_PORT, Candidate, ClusterDescription, DESCRIBE, LocalServer, PEER_PORT,
     SHARED_FILES, peer_url,
 };
-use crate::version::{Minor, Requirement};
+use crate::version::{Minor, Requirement, V3_5};
+use crate::{program, readiness};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -89,12 +89,19 @@ impl JoinHandler for JoinService {
                     Value::Null
                 }
                 DESCRIBE => {
-                    self.membership()?;
+                    let is_ready_for_3_6 =
+                        self.requirement(self.membership()?).await == Requirement::Cluster(V3_5);
                     let version = VERSION.to_owned();
                     let settings = self.local.settings.clone();
                     let passphrase = self.describe_passphrase().await;
                     let passphrase = passphrase.map_err(|error| conflict(format!("{error:#}")))?;
-                    json!(ClusterDescription { version, etcd: self.etcd_version(), settings, passphrase })
+                    json!(ClusterDescription {
+                        version,
+                        etcd: self.etcd_version(),
+                        is_ready_for_3_6,
+                        settings,
+                        passphrase
+                    })
                 }
                 ADD_SERVER => {
                     let candidate = serde_json::from_value(request.body);
@@ -146,10 +153,20 @@ impl JoinService {
         program::read_database(&self.files.member_path("data")).version
     }
 
+    /// The versions of etcd with which a server may join.
+    async fn requirement(&self, cluster: &Membership) -> Requirement {
+        match self.etcd_version() {
+            Some(V3_5) => readiness::requirement_of_3_5(cluster).await,
+            Some(version) => Requirement::Cluster(version),
+            None => Requirement::Any,
+        }
+    }
+
     async fn add_server(&self, client: kube::Client, candidate: Candidate) -> Result<Admission, ApiError> {
         let membership = self.membership()?;
         check_candidate(&candidate, &self.local).map_err(|error| conflict(error.to_string()))?;
-        check_versions(&candidate, self.etcd_version()).map_err(|error| conflict(error.to_string()))?;
+        check_versions(&candidate, self.requirement(membership).await)
+            .map_err(|error| conflict(error.to_string()))?;
         check_node_name(client, &candidate).await?;
         for port in [PEER_PORT, CLIENT_PORT] {
             check_reachable(SocketAddr::new(candidate.address, port)).await?;
@@ -210,7 +227,7 @@ fn check_candidate(candidate: &Candidate, local: &LocalServer) -> Result<()> {
 }
 
 /// The candidate checks the versions too, but an older release knows less of what fits.
-fn check_versions(candidate: &Candidate, cluster: Option<Minor>) -> Result<()> {
+fn check_versions(candidate: &Candidate, requirement: Requirement) -> Result<()> {
     let Some(etcd) = candidate.etcd else {
         bail!("this server is too old for {VERSION}; upgrade to 0.5 first");
     };
@@ -218,9 +235,7 @@ fn check_versions(candidate: &Candidate, cluster: Option<Minor>) -> Result<()> {
         join::skew::check_servers(version, VERSION)?;
     }
 
-    if let Some(requirement) = cluster.map(Requirement::Cluster)
-        && !requirement.allows(etcd)
-    {
+    if !requirement.allows(etcd) {
         bail!("this server has etcd {etcd}, but {requirement}");
     }
     Ok(())
@@ -323,7 +338,10 @@ mod tests {
     fn a_candidate_needs_a_release_and_an_etcd_that_fit() {
         let check = |version: Option<&str>, etcd: Option<&str>| {
             let candidate = json!({"name": "two", "address": "192.0.2.2", "version": version, "etcd": etcd});
-            check_versions(&serde_json::from_value(candidate).expect("a candidate"), Some(V3_4))
+            check_versions(
+                &serde_json::from_value(candidate).expect("a candidate"),
+                Requirement::Cluster(V3_4),
+            )
         };
 
         check(Some(VERSION), Some("3.5")).expect("the next version of etcd");

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use crate::files::MemberFiles;
 use crate::membership::Membership;
 use crate::program::{self, Program, Programs};
+use crate::readiness::{Versions, parse_version, read_versions};
 use crate::sources::Sources;
 use crate::version::{self, Image, UpgradeStep, Version};
 use crate::{exit, process};
@@ -25,12 +26,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(30);
 /// The leader raises the cluster version a few seconds after the last member has restarted.
 const CLUSTER_VERSION_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The versions of a cluster whose members are all healthy.
-struct Versions {
-    own: Version,
-    others: Vec<(String, Version)>,
-}
 
 pub async fn run(files: MemberFiles, cluster: &Membership, takes_snapshot: bool) -> Result<()> {
     ensure!(
@@ -81,32 +76,17 @@ pub async fn run(files: MemberFiles, cluster: &Membership, takes_snapshot: bool)
     Ok(())
 }
 
-/// A restart costs the quorum, or the tolerance of a further failure, unless all members work.
-async fn read_versions(cluster: &Membership) -> Result<Versions> {
-    let members = cluster.admin.members().await.context("this server's member is down or has no quorum")?;
-    let healthy = cluster.healthy_member_ids(&members).await;
-    let own = cluster.admin.status().await?;
-
-    let mut others = Vec::new();
-    for member in members.iter().filter(|member| member.id != own.id) {
-        ensure!(!member.is_learner, "a server is joining; try again when it has");
-        let name = escape(&member.name);
-        ensure!(healthy.contains(&member.id), "the member {name} is unhealthy; first restore or remove it");
-        others.push((name, parse_version(&cluster.connect(member)?.status().await?.version)?));
-    }
-    Ok(Versions { own: parse_version(&own.version)?, others })
-}
-
-fn parse_version(text: &str) -> Result<Version> {
-    Version::parse(text).with_context(|| format!("a member reports the version {text:?}"))
-}
-
 /// Fetches the image's etcd, and checks it against the member's data.
 async fn stage(programs: &Programs, image: Image, own: Version) -> Result<Program> {
     let staged = programs.stage(image.name).await;
     let staged = staged
         .with_context(|| format!("cannot take etcd from {}; {}", image.name, programs.describe_air_gap()))?;
-    ensure!(staged.version >= own, "{} has etcd {}, which is older than {own}", image.name, staged.version);
+    ensure!(
+        staged.version > own,
+        "{} has etcd {}, which is not newer than {own}",
+        image.name,
+        staged.version
+    );
 
     let deadline = Instant::now() + CLUSTER_VERSION_TIMEOUT;
     loop {

@@ -12,8 +12,9 @@ pub const V3_4: Minor = Minor { major: 3, minor: 4 };
 pub const V3_5: Minor = V3_4.next();
 pub const V3_6: Minor = V3_5.next();
 
-/// 3.6 reads the members from a copy that 3.5 keeps correct only from this version on. etcd's guide to upgrading requires it.
-const READY_FOR_3_6: Version = V3_5.with_patch(26);
+/// What etcd's guide to upgrading requires of all members. Among other things, 3.6 reads the members from a copy that an earlier 3.5
+/// does not keep correct, so removed ones can return.
+pub const READY_FOR_3_6: Version = V3_5.with_patch(32);
 
 /// An image with etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,9 +24,9 @@ pub struct Image {
 }
 
 /// It also serves clusters of 3.4, which is no longer maintained.
-const IMAGE_3_5: Image = Image { version: V3_5.with_patch(33), name: "registry.k8s.io/etcd:v3.5.33" };
+const IMAGE_3_5: Image = Image { version: V3_5.with_patch(37), name: "registry.k8s.io/etcd:v3.5.37" };
 /// For new clusters.
-const DEFAULT_IMAGE: Image = Image { version: V3_6.with_patch(14), name: "registry.k8s.io/etcd:v3.6.14" };
+const DEFAULT_IMAGE: Image = Image { version: V3_6.with_patch(18), name: "registry.k8s.io/etcd:v3.6.18" };
 
 /// A version without its patch level. In JSON it is text, such as `"3.5"`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -103,14 +104,30 @@ pub enum Requirement {
          a later {V3_5} before {V3_6} (skiff etcd upgrade)"
     )]
     StaleLearner,
+    #[error(
+        "etcd {V3_6} may only follow while all members are running, are healthy and have {READY_FOR_3_6} or later, so this member \
+         needs {V3_5} until then (skiff etcd upgrade)"
+    )]
+    NotReadyFor3_6,
 }
 
 impl Requirement {
+    /// For a change of version in a cluster whose oldest member has this one.
+    pub fn beside(oldest: Version) -> Requirement {
+        if oldest.minor == V3_5 && oldest < READY_FOR_3_6 {
+            Requirement::NotReadyFor3_6
+        } else {
+            Requirement::Cluster(oldest.minor)
+        }
+    }
+
     pub fn allows(self, version: Minor) -> bool {
         match self {
             Requirement::Any => version >= V3_4,
             Requirement::Cluster(cluster) => version == cluster || version == cluster.next(),
-            Requirement::UnknownEntry | Requirement::StaleLearner => version == V3_5,
+            Requirement::UnknownEntry | Requirement::StaleLearner | Requirement::NotReadyFor3_6 => {
+                version == V3_5
+            }
         }
     }
 
@@ -134,16 +151,15 @@ pub enum UpgradeStep {
 
 /// The next step of a member with the version `own`, which it took from `own_image`. `others` are the other members by name.
 pub fn plan_upgrade(own: Version, own_image: Option<&str>, others: &[(String, Version)]) -> UpgradeStep {
-    // A mirror may have another build under an image's name. Taking it again would never end.
-    let is_new = |image: Image| own_image != Some(image.name);
-    if own < READY_FOR_3_6 && is_new(IMAGE_3_5) {
+    if own < READY_FOR_3_6 {
         return UpgradeStep::Take(IMAGE_3_5);
     }
-    if own >= DEFAULT_IMAGE.version || !is_new(DEFAULT_IMAGE) {
+    // A mirror may have another build under the image's name. Taking it again would never end.
+    if own >= DEFAULT_IMAGE.version || own_image == Some(DEFAULT_IMAGE.name) {
         return UpgradeStep::UpToDate;
     }
 
-    let behind = others.iter().filter(|(_, version)| *version < own.min(READY_FOR_3_6));
+    let behind = others.iter().filter(|(_, version)| *version < READY_FOR_3_6);
     let behind: Vec<String> = behind.map(|(name, _)| name.clone()).collect();
     if behind.is_empty() { UpgradeStep::Take(DEFAULT_IMAGE) } else { UpgradeStep::WaitFor(behind) }
 }
@@ -166,6 +182,8 @@ mod tests {
         assert_eq!(allowed(Requirement::Cluster(V3_4)), ["3.4", "3.5"]);
         assert_eq!(allowed(Requirement::Cluster(V3_6)), ["3.6.0-rc.1", "3.7"]);
         assert_eq!(allowed(Requirement::UnknownEntry), ["3.5"]);
+        assert_eq!(allowed(Requirement::beside(version("3.5.31"))), ["3.5"]);
+        assert_eq!(allowed(Requirement::beside(version("3.5.32"))), ["3.5", "3.6.0-rc.1"]);
         assert_eq!(allowed(Requirement::Any).first(), Some(&"3.4"));
     }
 
@@ -174,6 +192,7 @@ mod tests {
         assert_eq!(Requirement::Any.images(), [DEFAULT_IMAGE]);
         assert_eq!(Requirement::Cluster(V3_4).images(), [IMAGE_3_5]);
         assert_eq!(Requirement::Cluster(V3_5).images(), [IMAGE_3_5, DEFAULT_IMAGE]);
+        assert_eq!(Requirement::NotReadyFor3_6.images(), [IMAGE_3_5]);
         assert_eq!(Requirement::Cluster(V3_6.next()).images(), []);
 
         for image in [IMAGE_3_5, DEFAULT_IMAGE] {
@@ -188,12 +207,13 @@ mod tests {
         let wait = UpgradeStep::WaitFor(vec!["other".to_owned()]);
 
         assert_eq!(step("3.4.23", None, "3.4.23"), UpgradeStep::Take(IMAGE_3_5));
-        assert_eq!(step("3.5.16", None, "3.5.33"), UpgradeStep::Take(IMAGE_3_5));
-        assert_eq!(step("3.5.33", None, "3.4.23"), wait);
-        assert_eq!(step("3.5.33", None, "3.5.16"), wait);
-        assert_eq!(step("3.5.33", None, "3.5.26"), UpgradeStep::Take(DEFAULT_IMAGE));
-        assert_eq!(step("3.5.16", Some(IMAGE_3_5.name), "3.4.23"), wait);
+        assert_eq!(step("3.5.16", None, "3.5.37"), UpgradeStep::Take(IMAGE_3_5));
+        assert_eq!(step("3.5.37", None, "3.4.23"), wait);
+        assert_eq!(step("3.5.37", None, "3.5.16"), wait);
+        assert_eq!(step("3.5.37", None, "3.5.31"), wait);
+        assert_eq!(step("3.5.37", None, "3.5.32"), UpgradeStep::Take(DEFAULT_IMAGE));
+        assert_eq!(step("3.5.16", Some(IMAGE_3_5.name), "3.5.16"), UpgradeStep::Take(IMAGE_3_5));
         assert_eq!(step("3.6.4", None, "3.6.4"), UpgradeStep::Take(DEFAULT_IMAGE));
-        assert_eq!(step("3.6.99", None, "3.5.33"), UpgradeStep::UpToDate);
+        assert_eq!(step("3.6.99", None, "3.5.37"), UpgradeStep::UpToDate);
     }
 }

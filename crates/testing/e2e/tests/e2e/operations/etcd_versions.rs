@@ -9,8 +9,8 @@ use crate::setup::procedures::{Host, follow};
 use crate::setup::tutorial::assert_shows;
 
 const PAGE: &str = "docs/operations/etcd-versions.md";
-const IMAGE_3_5: &str = "registry.k8s.io/etcd:v3.5.33";
-const IMAGE_3_6: &str = "registry.k8s.io/etcd:v3.6.14";
+const IMAGE_3_5: &str = "registry.k8s.io/etcd:v3.5.37";
+const IMAGE_3_6: &str = "registry.k8s.io/etcd:v3.6.18";
 const ETCD_3_5: &str = "out/etcd-3.5/usr/bin/etcd";
 const JOIN: &str = "server --server https://172.30.0.11:6443 --token the-secret-of-this-cluster";
 /// Without agents, and with a mirror that is down, so that a pull fails at once.
@@ -19,6 +19,8 @@ const CONFIGURE: &str =
      echo 'mirrors: {\"*\": {endpoint: [\"http://127.0.0.1:1\"]}}' >/etc/skiff/registries.yaml";
 /// Passes for 3.6, and leaves a file if it is started.
 const BROKEN_3_6: &str = "#!/bin/sh\n[ $1 = --version ] && exec echo etcd Version: 3.6.8\n: >/run/started\nsleep 1\necho disk on fire\n";
+const NOT_READY: &str =
+    "has version 3.6.8, but etcd 3.6 may only follow while all members…have 3.5.32 or later";
 
 fn start_servers<'a, const N: usize>(network: &'a Cluster) -> [Host<'a>; N] {
     const SERVERS: [(&str, &str); 3] =
@@ -46,6 +48,17 @@ fn pack(network: &Cluster, name: &str, bytes: Vec<u8>) -> String {
 
 fn read_program(path: &Path) -> Vec<u8> {
     std::fs::read(repository().join(path)).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+}
+
+/// No package has a 3.5 that is ready for 3.6, so Debian's gets that version's number.
+fn read_late_3_5() -> Vec<u8> {
+    let mut program = read_program(ETCD_3_5.as_ref());
+    for start in 0..program.len() {
+        if program[start..].starts_with(b"3.5.16") {
+            program[start..][..6].copy_from_slice(b"3.5.37");
+        }
+    }
+    program
 }
 
 #[test]
@@ -95,8 +108,8 @@ fn a_server_joins_only_with_an_etcd_that_fits_and_a_crashed_member_recovers() {
 fn an_upgrade_goes_back_if_it_fails_and_no_older_etcd_opens_the_data() {
     require_files(&[ETCD_3_5]);
     let network = Cluster::machine("etcd-versions-upgrade", Form::Server);
-    let [server] = start_servers(&network);
-    server.run("skiff install server --cluster-init; skiff kubectl create configmap kept");
+    let [server, joining] = start_servers(&network);
+    server.run("skiff install server --cluster-init --token the-secret-of-this-cluster; skiff kubectl create configmap kept");
 
     let refusal = server.try_run("skiff etcd upgrade").expect_err("no image");
     assert_shows(
@@ -110,7 +123,33 @@ fn an_upgrade_goes_back_if_it_fails_and_no_older_etcd_opens_the_data() {
         "pre-etcd-upgrade…upgraded this member from etcd 3.4.… to 3.5.",
     );
 
-    server.run(&pack(&network, IMAGE_3_6, BROKEN_3_6.into()));
+    // No way leads from an early 3.5 to 3.6.
+    let add_3_6 = pack(&network, IMAGE_3_6, BROKEN_3_6.into());
+    server.run(&add_3_6);
+    assert_shows(
+        &server.try_run("skiff etcd upgrade").expect_err("an early 3.5"),
+        "which is not newer than 3.5.16",
+    );
+
+    std::fs::write(network.state().join("etcd"), BROKEN_3_6).expect("a script");
+    joining.run(&format!("install etcd /usr/local/bin; {add_3_6}"));
+    // Until the cluster has raised its version, the refusal is that of 3.4.
+    joining.wait_for(&format!("! timeout 120 skiff {JOIN} 2>&1"), NOT_READY);
+
+    server.run("systemctl stop skiff-server");
+    let refusal =
+        server.try_run(&format!("timeout 120 skiff server --etcd-image {IMAGE_3_6}")).expect_err("an image");
+    assert_shows(&refusal, NOT_READY);
+
+    // As after an upgrade of the distribution, the member has only the installed etcd. It takes 3.5 from the image again.
+    server.run(
+        "install etcd /usr/local/bin; rm /var/lib/skiff/server/programs/etcd; systemctl start skiff-server",
+    );
+    server.wait_for("skiff kubectl get configmap kept -o name", "configmap/kept");
+    server.run("test ! -e /run/started; rm /usr/local/bin/etcd");
+
+    server.run(&pack(&network, IMAGE_3_5, read_late_3_5()));
+    assert_shows(&server.run("skiff etcd upgrade --no-snapshot"), "from etcd 3.5.16 to 3.5.37");
     let failure = server.try_run("skiff etcd upgrade --no-snapshot").expect_err("a broken etcd");
     assert_shows(&failure, "etcd 3.6.8 does not work: …this member runs 3.5.… again");
     server.wait_for("skiff kubectl get configmap kept -o name", "configmap/kept");

@@ -43,8 +43,8 @@ fn start_mirror(cluster: &Cluster, images: &[(&str, &str)]) -> String {
 #[test]
 fn a_member_takes_etcd_from_an_image_and_keeps_it() {
     let cluster = Cluster::machine("fetched-etcd", Form::Server);
-    let newer = pack(&cluster, "etcd:v3.6.14", "usr/local/bin/etcd", "out/etcd-3.5/usr/bin/etcd");
-    let config = start_mirror(&cluster, &[("etcd:v3.6.14", &newer)]);
+    let newer = pack(&cluster, "etcd:v3.6.18", "usr/local/bin/etcd", "out/etcd-3.5/usr/bin/etcd");
+    let config = start_mirror(&cluster, &[("etcd:v3.6.18", &newer)]);
     let arguments =
         format!("{} --cluster-init --disable-agent --config {config}", cluster.server_arguments());
     let without_etcd = format!("env PATH=/nonexistent {} {arguments}", binary().display());

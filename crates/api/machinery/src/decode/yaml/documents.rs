@@ -116,6 +116,12 @@ mod tests {
     }
 
     #[test]
+    fn the_error_of_a_request_names_an_invisible_character() {
+        let error = crate::decode::yaml("a: 1\nb:\u{a0}2\nc: 3".as_bytes(), None).expect_err("no mapping");
+        assert!(error.to_string().ends_with("; line 2 contains U+00A0 (no-break space)"), "{error}");
+    }
+
+    #[test]
     fn errors_give_the_line_and_name_invisible_characters() {
         let cases: [(&[u8], &str, &str); 3] = [
             (

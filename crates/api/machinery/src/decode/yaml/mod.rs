@@ -48,7 +48,7 @@ pub(super) fn decode(bytes: &[u8], schema: Option<View<'_>>) -> Result<Decoded, 
         return Ok(decode_tree(&text, schema).unwrap_or(decoded));
     }
 
-    decode_tree(&text, schema)
+    decode_tree(&text, schema).map_err(|error| with_invisible_character(error, &text))
 }
 
 fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeError> {
@@ -74,13 +74,17 @@ fn decode_tree(text: &str, schema: Option<View<'_>>) -> Result<Decoded, DecodeEr
 /// # Errors
 /// Invalid YAML, a duplicate key, a second document, or a value that does not fit `T`; each with its line.
 pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
-    read_single_document(text).map_err(|error| match error {
+    read_single_document(text).map_err(|error| with_invisible_character(error, text))
+}
+
+fn with_invisible_character(error: DecodeError, text: &str) -> DecodeError {
+    match error {
         DecodeError::Yaml(mut error) => {
             error.message += &invisible_character_remark(text, 1);
             error.into()
         }
         other => other,
-    })
+    }
 }
 
 fn read_single_document<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {

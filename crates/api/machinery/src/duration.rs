@@ -47,16 +47,50 @@ fn component_nanoseconds(number: &str, unit: &str) -> Option<i128> {
     };
 
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') || whole.len() > 19 {
+    if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
         return None;
     }
 
     let whole: i128 = if whole.is_empty() { 0 } else { whole.parse().ok()? };
-    let mut nanos = whole.checked_mul(unit)?;
-    let mut scale = unit;
-    for digit in fraction.bytes() {
-        scale /= 10;
-        nanos += i128::from(digit - b'0') * scale;
+    whole.checked_mul(unit)?.checked_add(fraction_nanoseconds(fraction, unit))
+}
+
+/// Go computes this in floating point, from the digits that fit into 63 bits.
+fn fraction_nanoseconds(digits: &str, unit: i128) -> i128 {
+    let mut numerator: i64 = 0;
+    let mut scale = 1.0;
+    for digit in digits.bytes() {
+        let Some(longer) = numerator.checked_mul(10).and_then(|tens| tens.checked_add((digit - b'0').into()))
+        else {
+            break;
+        };
+        numerator = longer;
+        scale *= 10.0;
     }
-    Some(nanos)
+    (numerator as f64 * (unit as f64 / scale)) as i128
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected values are those of Go 1.26.
+    #[test]
+    fn durations_are_read_as_in_go() {
+        for (text, expected) in [
+            ("+.5h1.s", Some(1_801_000_000_000)),
+            ("-0", Some(0)),
+            ("1µs1μs1us", Some(3000)),
+            ("0.3333333333333333333h", Some(1_200_000_000_000)),
+            ("1.0000000009s", Some(1_000_000_000)),
+            ("000000000000000000001s", Some(1_000_000_000)),
+            ("-9223372036854775808ns", Some(i64::MIN)),
+            ("9223372036854775808ns", None),
+        ] {
+            assert_eq!(parse_nanoseconds(text), expected, "{text}");
+        }
+        for text in ["", "1", "1d", "1S", "1 s", ".s", "1e3s", "1h-1m", "0.0"] {
+            assert_eq!(parse_nanoseconds(text), None, "{text}");
+        }
+    }
 }

@@ -14,6 +14,7 @@ pub mod encode;
 pub mod entropy;
 pub mod field;
 pub mod go_regexp;
+pub mod go_text;
 pub mod go_time;
 pub mod last_known;
 pub mod literal_json;

@@ -65,7 +65,9 @@ impl Kind {
                 ensure!(number >= least, "must be at least {least}");
                 number.into()
             }
-            Kind::Boolean => text.parse::<bool>().ok().context("must be true or false")?.into(),
+            Kind::Boolean => {
+                api_machinery::go_text::parse_bool(text).context("must be true or false")?.into()
+            }
             Kind::Duration => {
                 let duration = api_machinery::duration::parse_setting(text).map_err(anyhow::Error::msg)?;
                 u64::try_from(duration.as_nanos())?.into()

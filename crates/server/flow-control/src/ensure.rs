@@ -51,11 +51,7 @@ pub enum Write {
 
 /// The annotation's value, as Go parses a boolean.
 fn auto_update(object: &Value) -> Option<bool> {
-    match meta::annotation(object, AUTO_UPDATE)? {
-        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
-        _ => None,
-    }
+    api_machinery::go_text::parse_bool(meta::annotation(object, AUTO_UPDATE)?)
 }
 
 /// The writes that bring the stored objects of one resource up to date.

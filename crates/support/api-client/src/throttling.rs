@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use http::header::RETRY_AFTER;
 use http::{Request, Response, StatusCode};
 use kube::client::Body;
 
@@ -56,8 +55,7 @@ fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     if response.status() != StatusCode::TOO_MANY_REQUESTS {
         return None;
     }
-    let seconds = response.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
-    Some(Duration::from_secs(seconds).min(MAX_RETRY_AFTER))
+    Some(http_client::retry::retry_after(response.headers())?.min(MAX_RETRY_AFTER))
 }
 
 #[cfg(test)]
@@ -83,7 +81,7 @@ mod tests {
             );
             requested.set(requested.get() + 1);
             let code = if requested.get() <= busy { code } else { 201 };
-            Response::builder().status(code).header(RETRY_AFTER, after).body(())
+            Response::builder().status(code).header(http::header::RETRY_AFTER, after).body(())
         });
         let code = response.await.expect("a response").status().as_u16();
         (code, requested.get(), began.elapsed().as_secs())

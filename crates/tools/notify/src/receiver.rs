@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, RETRY_AFTER};
+use http::header::AUTHORIZATION;
 use http::{HeaderValue, Request, StatusCode, Uri};
 use http_client::{CallError, Client};
 use jiff::Timestamp;
@@ -101,11 +101,10 @@ impl Endpoint {
             return Ok(());
         }
 
-        let seconds = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
         Err(SendError::Refused {
             host,
             status: response.status(),
-            retry_after: seconds.map(Duration::from_secs),
+            retry_after: http_client::retry::retry_after(response.headers()),
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use api_machinery::field::Errors;
+use api_machinery::go_text::join_host_port;
 use api_machinery::names;
 use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
@@ -27,10 +28,6 @@ pub(crate) fn summary(endpoints: &Value, _: Timestamp) -> Value {
     }
 
     truncated_list(&all, NONE)
-}
-
-fn join_host_port(ip: &str, port: i64) -> String {
-    if ip.contains(':') { format!("[{ip}]:{port}") } else { format!("{ip}:{port}") }
 }
 
 pub(crate) fn default(endpoints: &mut Value) {

@@ -129,11 +129,8 @@ fn parse_double(text: &str) -> Option<f64> {
 }
 
 fn to_bool<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
-    match expect_str(&args[0])? {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(Value::Bool(true)),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(Value::Bool(false)),
-        _ => Err(conversion_error(&args[0], "bool")),
-    }
+    let parsed = api_machinery::go_text::parse_bool(expect_str(&args[0])?);
+    parsed.map(Value::Bool).ok_or_else(|| conversion_error(&args[0], "bool"))
 }
 
 fn to_string<'a>(_: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {

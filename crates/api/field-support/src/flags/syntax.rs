@@ -5,6 +5,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 
+use api_machinery::go_text;
 use clap::{Arg, ArgAction};
 
 /// The name of the flag in a word and its attached value, from `--name`, `--name=value`, `-v`, `-v2` or `-v=2`.
@@ -42,11 +43,7 @@ pub enum ValueError {
 
 /// Parses a boolean in any of Go's spellings.
 pub fn parse_bool(text: &str) -> Result<bool, ValueError> {
-    match text {
-        "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
-        "0" | "f" | "F" | "false" | "FALSE" | "False" => Ok(false),
-        _ => Err(ValueError::Boolean),
-    }
+    go_text::parse_bool(text).ok_or(ValueError::Boolean)
 }
 
 /// Whether a flag of clap's can be given without a value.
@@ -79,8 +76,25 @@ pub(super) fn clap_argument(flag: &Arg, name: &str, value: &OsStr) -> Option<OsS
     }
 
     let mut word = OsString::from(format!("--{name}="));
-    word.push(value);
+    match value.to_str().and_then(go_text::parse_integer_literal) {
+        Some(number) if is_integer(flag) => word.push(number.to_string()),
+        _ => word.push(value),
+    }
     Some(word)
+}
+
+/// Lists are not meant: pflag reads their items as decimal numbers.
+fn is_integer(flag: &Arg) -> bool {
+    let integers = [
+        TypeId::of::<u8>(),
+        TypeId::of::<u16>(),
+        TypeId::of::<u32>(),
+        TypeId::of::<u64>(),
+        TypeId::of::<usize>(),
+        TypeId::of::<i32>(),
+        TypeId::of::<i64>(),
+    ];
+    !is_list(flag) && integers.into_iter().any(|integer| flag.get_value_parser().type_id() == integer)
 }
 
 fn is_path_that_cannot_be_empty(flag: &Arg) -> bool {

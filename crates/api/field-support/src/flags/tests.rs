@@ -44,6 +44,9 @@ fn go_syntax_is_read() {
     let list = ["a", "b", "-c"].map(str::to_owned).into();
     let expected = ExampleFlags { port: Some(2), switch: false, fail_swap_on: Some(true), list, file: None };
     assert_eq!(run(line).expect("valid").0, expected);
+    for port in ["0x10", "020", "1_6"] {
+        assert_eq!(run(&format!("--port {port}")).expect(port).0.port, Some(16));
+    }
     assert!(run("--switch=1").expect("valid").0.switch);
     for (line, directives) in
         [("-v=2", ""), ("-v 4", ",a=debug,b=debug"), ("-v9", ",a=trace,b=trace"), ("--v 9 --v=0", "")]

@@ -1,6 +1,7 @@
 //! Tells what becomes of a setting of k3s in Skiff's `config.yaml`, for `skiff import`.
 
 use api_machinery::decode::yaml::SettingValue;
+use api_machinery::go_text::parse_bool;
 use clap::{ArgAction, Command};
 
 use super::file_flags;
@@ -32,7 +33,7 @@ pub fn translate(role: &Command, name: &str, value: &str) -> Translation {
     let Some(flag) = file_flags::find_flag(role, name) else { return translate_foreign(name, value) };
     let name = flag.get_long().unwrap_or(name);
 
-    let value = SettingValue { text: value.to_owned(), line: 0, boolean: k3s::parse_switch(value) };
+    let value = SettingValue { text: value.to_owned(), line: 0, boolean: parse_bool(value) };
     if let Err(error) = file_flags::validate(&mut role.clone().no_binary_name(true), flag, name, &value) {
         return Translation::Unsupported { name: name.to_owned(), reason: error.to_string() };
     }

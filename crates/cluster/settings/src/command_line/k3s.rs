@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use api_machinery::decode::yaml::Setting;
+use api_machinery::go_text::parse_bool;
 
 const TABLE: &str = include_str!("k3s.txt");
 /// These ask for what Skiff does anyway if they repeat the server's one port.
@@ -68,15 +69,6 @@ fn parse_row(row: &'static str) -> impl Iterator<Item = K3sFlag> {
 
 pub(super) fn find(name: &str) -> Option<K3sFlag> {
     flags().find(|flag| flag.name == name)
-}
-
-/// A switch's value as Go reads it.
-pub(super) fn parse_switch(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
-        _ => None,
-    }
 }
 
 struct GivenFlag {
@@ -157,7 +149,7 @@ impl K3sSettings {
         for GivenFlag { flag, mut values, location, .. } in self.0.into_values() {
             if flag.is_switch && !values.is_empty() {
                 if let [only] = values.as_slice()
-                    && let Some(switch) = parse_switch(only)
+                    && let Some(switch) = parse_bool(only)
                 {
                     values = vec![switch.to_string()];
                 } else {

@@ -20,6 +20,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Result;
+use api_machinery::go_text::parse_bool;
 use clap::{Arg, Command};
 use field_support::flags::Program;
 use host::hidden_arguments;
@@ -297,7 +298,7 @@ impl CommandLine {
 
     /// Turns the typed word `--NAME=true` into `--NAME`, and hides `--NAME=false` from the parser.
     fn rewrite_switch(&mut self, index: usize, flag: &Arg, name: &OsStr, value: Option<&str>) {
-        match value.and_then(k3s::parse_switch) {
+        match value.and_then(parse_bool) {
             Some(true) => self.typed[index] = name.to_owned(),
             // Without the word, the parser would take the switch from its variable.
             Some(false) if flag.get_env().is_none_or(|variable| std::env::var_os(variable).is_none()) => {

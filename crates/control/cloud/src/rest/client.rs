@@ -171,8 +171,7 @@ impl RestClient {
 }
 
 fn retry_after(headers: &HeaderMap) -> Duration {
-    let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-    Duration::from_secs(seconds.unwrap_or_default())
+    http_client::retry::retry_after(headers).unwrap_or_default()
 }
 
 /// The error for a list that does not end. An incomplete list is never returned.

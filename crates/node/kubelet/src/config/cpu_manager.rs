@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use api_machinery::go_text::parse_bool;
+
 use crate::cpu_set::CpuSet;
 
 const FULL_CORES: &str = "full-pcpus-only";
@@ -72,12 +74,7 @@ impl StaticPolicyOptions {
                 _ => return Err(InvalidOption::Unknown(name.clone())),
             };
 
-            // The spellings of Go's `ParseBool`.
-            *option = match value.as_str() {
-                "1" | "t" | "T" | "true" | "True" | "TRUE" => true,
-                "0" | "f" | "F" | "false" | "False" | "FALSE" => false,
-                _ => return Err(InvalidOption::NotBoolean(name.clone())),
-            };
+            *option = parse_bool(value).ok_or_else(|| InvalidOption::NotBoolean(name.clone()))?;
         }
 
         if options.align_by_cache && options.distribute_across_numa {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use api_machinery::go_text::join_host_port;
 use bytes::{BufMut, Bytes, BytesMut};
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
@@ -10,7 +11,7 @@ use hyper::body::Incoming;
 use prost::Message as _;
 use tokio::net::TcpStream;
 
-use super::{Outcome, describe_io_error, join_host_port};
+use super::{Outcome, describe_io_error};
 
 const METHOD: &str = "/grpc.health.v1.Health/Check";
 /// The response has only a few bytes.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::go_text::join_host_port;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use transport::stream::Stream;
 
 use super::write_first::WriteFirst;
-use super::{Outcome, describe_io_error, join_host_port};
+use super::{Outcome, describe_io_error};
 
 /// A response's body is read up to here, for the event.
 const MAX_BODY_BYTES: usize = 10 << 10;

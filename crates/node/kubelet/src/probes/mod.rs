@@ -9,10 +9,10 @@ mod prober;
 mod tls;
 mod write_first;
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use api_machinery::go_text::join_host_port;
 use cri::messages::ExecSyncRequest;
 use k8s_openapi::api::core::v1::{Container, Probe as ProbeSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -119,13 +119,6 @@ async fn probe_tcp(host: &str, port: u16, timeout: Duration) -> Outcome {
             Outcome::Failure(format!("dial tcp {address}: connect: {}", describe_io_error(&error)))
         }
         Err(_) => Outcome::Failure(format!("dial tcp {address}: i/o timeout")),
-    }
-}
-
-pub(crate) fn join_host_port(host: &str, port: u16) -> String {
-    match host.parse::<IpAddr>() {
-        Ok(IpAddr::V6(_)) => format!("[{host}]:{port}"),
-        _ => format!("{host}:{port}"),
     }
 }
 

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use api_client::reviews::{self, RequestAttributes};
+use api_machinery::go_text::bearer_token;
 use http::{HeaderMap, Method, StatusCode};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::ResourceAttributes;
@@ -153,17 +154,14 @@ impl Authorizer {
     async fn authenticate_token(&self, headers: &HeaderMap) -> Result<UserInfo, ErrorResponse> {
         let unauthorized = || (StatusCode::UNAUTHORIZED, "Unauthorized".to_owned());
         let header = headers.get(http::header::AUTHORIZATION).and_then(|header| header.to_str().ok());
-        let (scheme, token) = header.and_then(|header| header.split_once(' ')).ok_or_else(unauthorized)?;
-        if !scheme.eq_ignore_ascii_case("bearer") || token.trim().is_empty() {
-            return Err(unauthorized());
-        }
+        let token = header.and_then(bearer_token).ok_or_else(unauthorized)?;
 
-        let key = hex::encode(Sha256::digest(token.trim()));
+        let key = hex::encode(Sha256::digest(token));
         if let Some(cached) = self.token_reviews.get(&key) {
             return cached.ok_or_else(unauthorized);
         }
 
-        let review = reviews::authenticate_token(&self.client, token.trim());
+        let review = reviews::authenticate_token(&self.client, token);
         let user = match tokio::time::timeout(REVIEW_TIMEOUT, review).await {
             Ok(Ok(user)) => user,
             Ok(Err(error)) => {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
+use api_machinery::go_text::parse_bool;
 use api_machinery::meta;
 use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
@@ -166,11 +167,7 @@ pub async fn validate(lookup: &dyn Lookup, request: &AdmissionRequest<'_>) -> Re
         return Err(missing_account_error(request, namespace, name));
     };
 
-    // Upstream parses the annotation with Go's `strconv.ParseBool`.
-    let enforced = matches!(
-        meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS),
-        Some("1" | "t" | "T" | "true" | "TRUE" | "True")
-    );
+    let enforced = meta::annotation(&account, ENFORCE_MOUNTABLE_SECRETS).and_then(parse_bool) == Some(true);
     if !enforced {
         return Ok(());
     }

@@ -37,9 +37,7 @@ pub fn token_from_header(header: Option<&HeaderValue>) -> Option<&str> {
     // A header that is not text still counts as credentials: it becomes an empty token, which fails.
     // `to_str` gives the same, but checks a byte at a time.
     let text = str::from_utf8(header?.as_bytes()).ok().filter(|text| text.is_ascii()).unwrap_or("Bearer ?");
-    let (scheme, token) = text.trim().split_once(' ')?;
-    let token = token.trim();
-    (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then_some(token)
+    api_machinery::go_text::bearer_token(text)
 }
 
 /// The token among the subprotocols of a WebSocket request, where browsers put it.

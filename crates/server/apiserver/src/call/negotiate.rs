@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use api_machinery::go_text::parse_bool;
 use api_machinery::negotiate::{self, Media, Offer, Transform};
 use api_machinery::status::ApiError;
 use http::header::{ACCEPT, ACCEPT_ENCODING, HeaderValue, USER_AGENT};
@@ -72,7 +73,7 @@ fn requested_indentation(headers: &HeaderMap, target: &Uri) -> Option<bool> {
     let mut parameters = target.query().unwrap_or_default().split('&');
     match parameters.find_map(|parameter| parameter.strip_prefix("pretty="))? {
         "" => None,
-        value => Some(matches!(value, "1" | "t" | "T" | "true" | "True" | "TRUE")),
+        value => Some(parse_bool(value) == Some(true)),
     }
 }
 

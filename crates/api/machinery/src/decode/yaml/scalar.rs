@@ -91,24 +91,11 @@ impl Resolved {
 
 /// An integer literal of Go: decimal, `0x`, `0b`, `0o`, or octal with a leading zero.
 fn parse_integer(text: &str) -> Option<Resolved> {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let (radix, digits) = match unsigned.as_bytes() {
-        [b'0', b'x' | b'X', ..] => (16, &unsigned[2..]),
-        [b'0', b'o' | b'O', ..] => (8, &unsigned[2..]),
-        [b'0', b'b' | b'B', ..] => (2, &unsigned[2..]),
-        [b'0', ..] => (8, unsigned),
-        _ => (10, unsigned),
-    };
-    // `from_str_radix` would accept a second sign.
-    if digits.starts_with('+') {
-        return None;
-    }
-
-    let magnitude = u64::from_str_radix(digits, radix).ok()?;
-    let value = if text.starts_with('-') { -i128::from(magnitude) } else { i128::from(magnitude) };
+    let value = crate::go_text::parse_integer_literal(text)?;
     match i64::try_from(value) {
         Ok(value) => Some(Resolved::Int(value)),
-        Err(_) => (unsigned == text).then_some(Resolved::Uint(magnitude)),
+        Err(_) if text.starts_with('+') => None,
+        Err(_) => u64::try_from(value).ok().map(Resolved::Uint),
     }
 }
 

@@ -56,7 +56,8 @@ pub struct AddonFlags {
 fn proxy_variables() -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for name in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
-        if let Ok(value) = std::env::var(name).or_else(|_| std::env::var(name.to_lowercase())) {
+        let values = [std::env::var(name), std::env::var(name.to_lowercase())];
+        if let Some(value) = values.into_iter().flatten().find(|value| !value.is_empty()) {
             variables.push((name.to_owned(), value));
         }
     }

@@ -14,7 +14,6 @@ use http::{HeaderValue, Uri};
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::client::legacy::connect::{Connected, Connection};
-use hyper_util::client::proxy::matcher::Intercept;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
@@ -25,6 +24,7 @@ use tower::Service;
 use crate::dial::{self, Attempt, Dialer, host, is_https, port};
 use crate::exchange;
 use crate::proxy::Proxies;
+use crate::proxy_url::ProxyUrl;
 use crate::tls::{describe_tls_error, tls_config};
 
 /// For all steps together. The pool completes a connection even if its request has found another, so it needs its own limit.
@@ -79,23 +79,22 @@ impl Connector {
     }
 
     /// Proxies commonly refuse to tunnel plain HTTP. They take requests with the whole URL instead.
-    fn forwarding_proxy(&self, url: &Uri) -> Option<&Intercept> {
+    fn forwarding_proxy(&self, url: &Uri) -> Option<&ProxyUrl> {
         if is_https(url) {
             return None;
         }
-        let proxy = self.options.proxies.proxy_for(url);
-        proxy.filter(|proxy| matches!(proxy.uri().scheme_str(), Some("http" | "https")))
+        self.options.proxies.proxy_for(url)?.ok().filter(|proxy| !proxy.is_socks())
     }
 
     /// For errors: the proxy of this URL, if it has one.
     pub(crate) fn describe_proxy(&self, url: &Uri) -> Option<String> {
         let proxies = &self.options.proxies;
-        Some(proxies.describe(proxies.proxy_for(url)?, url))
+        Some(proxies.describe(proxies.proxy_for(url)?.ok()?, url))
     }
 
     /// The `Proxy-Authorization` header of requests for this URL.
     pub(crate) fn proxy_authorization(&self, url: &Uri) -> Option<HeaderValue> {
-        self.forwarding_proxy(url)?.basic_auth().cloned()
+        self.forwarding_proxy(url)?.authorization()
     }
 
     pub(crate) async fn connect(&self, url: &Uri) -> Result<Stream> {
@@ -105,11 +104,11 @@ impl Connector {
         let proxies = &self.options.proxies;
         let describe_failure = |proxy| format!("proxyconnect tcp: {}", proxies.describe(proxy, url));
         if let Some(proxy) = self.forwarding_proxy(url) {
-            let connected = self.clone().connect_to_proxy(proxy.uri().clone()).await;
+            let connected = self.clone().connect_to_proxy(proxy.address().clone()).await;
             return connected.with_context(|| describe_failure(proxy));
         }
 
-        let stream = match proxies.proxy_for(url) {
+        let stream = match proxies.proxy_for(url).transpose().context("proxyconnect tcp")? {
             Some(proxy) => self.open_tunnel(proxy, url)?.await.with_context(|| describe_failure(proxy))?,
             None => self.dial(url).await?,
         };
@@ -126,7 +125,7 @@ impl Connector {
         })
     }
 
-    fn open_tunnel(&self, proxy: &Intercept, url: &Uri) -> Result<Attempt<'static>> {
+    fn open_tunnel(&self, proxy: &ProxyUrl, url: &Uri) -> Result<Attempt<'static>> {
         // hyper-util would assume port 443 for any scheme.
         let target: Uri = format!("{}:{}", url.host().unwrap_or_default(), port(url)).parse()?;
         let connector = self.clone();
@@ -135,23 +134,19 @@ impl Connector {
             connecting.map_ok(TokioIo::new).map_err(io::Error::other)
         });
 
-        match proxy.uri().scheme_str().unwrap_or_default() {
-            "http" | "https" => {
-                let mut tunnel = Tunnel::new(proxy.uri().clone(), to_proxy);
-                if let Some(credentials) = proxy.basic_auth() {
-                    tunnel = tunnel.with_auth(credentials.clone());
-                }
-                Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed())
+        if proxy.is_socks() {
+            let mut tunnel = SocksV5::new(proxy.address().clone(), to_proxy);
+            if let Some((user, password)) = proxy.socks_credentials() {
+                tunnel = tunnel.with_auth(user, password);
             }
-            "socks5" | "socks5h" => {
-                let mut tunnel = SocksV5::new(proxy.uri().clone(), to_proxy);
-                if let Some((user, password)) = proxy.raw_auth() {
-                    tunnel = tunnel.with_auth(user.to_owned(), password.to_owned());
-                }
-                Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed())
-            }
-            scheme => bail!("{scheme} proxies are not supported: use http, https or socks5"),
+            return Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed());
         }
+
+        let mut tunnel = Tunnel::new(proxy.address().clone(), to_proxy);
+        if let Some(authorization) = proxy.authorization() {
+            tunnel = tunnel.with_auth(authorization);
+        }
+        Ok(tunnel.call(target).map_ok(TokioIo::into_inner).err_into().boxed())
     }
 
     fn dial<'a>(&'a self, url: &'a Uri) -> Attempt<'a> {

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::OnceLock;
 
 use http::Uri;
-use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use ipnet::IpNet;
 
 use crate::dial::{host, is_https, port};
+use crate::proxy_url::{InvalidProxy, ProxyUrl};
 
 static CLUSTER_EXEMPTIONS: OnceLock<Vec<String>> = OnceLock::new();
 
@@ -19,8 +19,8 @@ pub fn exempt_from_proxies(entries: Vec<String>) {
 /// A client's proxies. By default there are none.
 #[derive(Default)]
 pub struct Proxies {
-    https: Option<Intercept>,
-    http: Option<Intercept>,
+    https: Option<Result<ProxyUrl, InvalidProxy>>,
+    http: Option<Result<ProxyUrl, InvalidProxy>>,
     /// The entries of `NO_PROXY`, in lower case. `None` if that variable does not apply.
     exemptions: Option<Vec<String>>,
 }
@@ -38,7 +38,7 @@ impl Proxies {
 
     /// One proxy for all HTTPS requests. `None` if the URL is invalid.
     pub(crate) fn from_url(url: &str) -> Option<Proxies> {
-        Some(Proxies { https: Some(parse_proxy(url)?), ..Proxies::default() })
+        Some(Proxies { https: Some(Ok(ProxyUrl::parse(url).ok()?)), ..Proxies::default() })
     }
 
     pub(crate) fn from_variables(lookup: &dyn Fn(&str) -> Option<String>) -> Proxies {
@@ -46,26 +46,26 @@ impl Proxies {
         let of_cluster = CLUSTER_EXEMPTIONS.get().into_iter().flatten().map(String::as_str);
         let entries = no_proxy.split(',').chain(of_cluster);
         Proxies {
-            https: read_proxy("HTTPS_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
-            http: read_proxy("HTTP_PROXY", lookup).or_else(|| read_proxy("ALL_PROXY", lookup)),
+            https: read_proxy("HTTPS_PROXY", lookup).or_else(|| read_fallback_proxy(lookup)),
+            http: read_proxy("HTTP_PROXY", lookup).or_else(|| read_fallback_proxy(lookup)),
             exemptions: Some(entries.map(|entry| entry.trim().to_ascii_lowercase()).collect()),
         }
     }
 
-    /// The only way to the URL: a proxy that fails is not bypassed. `None` for a direct connection.
-    pub(crate) fn proxy_for(&self, url: &Uri) -> Option<&Intercept> {
+    /// The only way to the URL: a proxy that fails or is invalid is not bypassed. `None` for a direct connection.
+    pub(crate) fn proxy_for(&self, url: &Uri) -> Option<Result<&ProxyUrl, InvalidProxy>> {
         let proxy = if is_https(url) { self.https.as_ref()? } else { self.http.as_ref()? };
 
         let host = host(url).to_ascii_lowercase();
         let is_local =
             host == "localhost" || parse_address(&host).is_some_and(|address| address.is_loopback());
         let is_exempt = self.exemptions.iter().flatten().any(|entry| exempts(entry, &host, port(url)));
-        if is_local || is_exempt { None } else { Some(proxy) }
+        if is_local || is_exempt { None } else { Some(proxy.as_ref().map_err(|error| *error)) }
     }
 
     /// For errors: the URL's proxy without its credentials, and why it applies.
-    pub(crate) fn describe(&self, proxy: &Intercept, url: &Uri) -> String {
-        let name = format!("proxy {}:{}", proxy.uri().host().unwrap_or_default(), port(proxy.uri()));
+    pub(crate) fn describe(&self, proxy: &ProxyUrl, url: &Uri) -> String {
+        let name = format!("proxy {}:{}", proxy.address().host().unwrap_or_default(), port(proxy.address()));
         if self.exemptions.is_none() {
             return name;
         }
@@ -73,29 +73,31 @@ impl Proxies {
     }
 }
 
-/// The URL of the proxy that the environment has for `url`, for a client with a connector of its own.
+/// The value of the proxy variable that applies to `url`, for a client with a connector of its own.
 pub fn proxy_from_variables(url: &Uri, lookup: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let proxy = read_variable(if is_https(url) { "HTTPS_PROXY" } else { "HTTP_PROXY" }, lookup)?;
-    Proxies::from_variables(lookup).proxy_for(url)?;
-    Some(if proxy.contains("://") { proxy } else { format!("http://{proxy}") })
+    Proxies::from_variables(lookup).proxy_for(url).is_some().then_some(proxy)
 }
 
-fn read_proxy(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<Intercept> {
-    let proxy = parse_proxy(&read_variable(name, lookup)?);
-    if proxy.is_none() {
+fn read_proxy(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<Result<ProxyUrl, InvalidProxy>> {
+    Some(ProxyUrl::from_variable(&read_variable(name, lookup)?))
+}
+
+/// Go does not read `ALL_PROXY`, so it may be meant for other programs: GNOME sets it to a `socks://` URL.
+fn read_fallback_proxy(lookup: &dyn Fn(&str) -> Option<String>) -> Option<Result<ProxyUrl, InvalidProxy>> {
+    let value = read_variable("ALL_PROXY", lookup)?;
+    let proxy = if value.contains("://") { ProxyUrl::parse(&value) } else { ProxyUrl::from_variable(&value) };
+    if proxy.is_err() {
         // The value may hold a password.
-        tracing::warn!("ignoring {name}: it is not an http, https or socks5 URL");
+        tracing::warn!("ignoring ALL_PROXY: it is not an http, https or socks5 URL");
+        return None;
     }
-    proxy
+    Some(proxy)
 }
 
 fn read_variable(name: &str, lookup: &dyn Fn(&str) -> Option<String>) -> Option<String> {
-    [lookup(name), lookup(&name.to_ascii_lowercase())].into_iter().flatten().find(|value| !value.is_empty())
-}
-
-/// A matcher is the only way to hyper-util's parser, which defaults the scheme and decodes the credentials.
-fn parse_proxy(url: &str) -> Option<Intercept> {
-    Matcher::builder().https(url.to_owned()).build_strict().ok()?.intercept(&Uri::from_static("https://any"))
+    let values = [lookup(name), lookup(&name.to_ascii_lowercase())];
+    values.into_iter().flatten().map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
 }
 
 fn parse_address(host: &str) -> Option<IpAddr> {
@@ -146,6 +148,15 @@ mod tests {
             ("", "a.test", "proxy"),
             ("", "LOCALHOST", "direct"),
             ("", "[::1]", "direct"),
+            ("", "127.1.2.3", "direct"),
+            ("", "a.localhost", "proxy"),
+            ("*:443", "a.test", "proxy"),
+            ("*a.test", "xa.test", "proxy"),
+            ("b.test a.test", "a.test", "proxy"),
+            ("https://a.test", "a.test", "proxy"),
+            (".a.test:443", "x.a.test", "direct"),
+            ("192.0.2.*", "192.0.2.1", "proxy"),
+            ("192.0.2.0/24", "[::ffff:192.0.2.1]", "direct"),
             ("b.test, * ", "192.0.2.1", "direct"),
             ("A.test", "x.a.TEST", "direct"),
             ("a.test", "xa.test", "proxy"),
@@ -175,6 +186,18 @@ mod tests {
             let found = if proxies.proxy_for(&url).is_some() { "proxy" } else { "direct" };
             assert_eq!(found, expected, "{destination} with NO_PROXY={no_proxy}");
         }
+    }
+
+    #[test]
+    fn an_invalid_proxy_is_not_bypassed_unless_go_would_not_read_it() {
+        let url = Uri::from_static("https://a.test");
+        let only = |variable: &str| {
+            Proxies::from_variables(&|name| {
+                (name == variable).then(|| "socks://a:p#ss@proxy.test".to_owned())
+            })
+        };
+        assert!(matches!(only("HTTPS_PROXY").proxy_for(&url), Some(Err(InvalidProxy))));
+        assert!(only("ALL_PROXY").proxy_for(&url).is_none());
     }
 
     #[test]

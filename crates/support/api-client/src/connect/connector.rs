@@ -7,15 +7,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use http::{HeaderValue, Uri};
+use http::Uri;
+use http_client::{InvalidProxy, ProxyUrl};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
 use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
@@ -99,52 +97,29 @@ fn dial(url: Uri, tls: Option<TlsConnector>) -> BoxFuture<'static, Result<TokioI
 /// A kubeconfig's `proxy-url`: an HTTP or HTTPS proxy that supports CONNECT, or a SOCKS5 proxy.
 #[derive(Clone)]
 pub(super) struct Proxy {
-    url: Uri,
-    /// User name and password.
-    credentials: Option<(String, String)>,
+    url: ProxyUrl,
     tls: Option<TlsConnector>,
     is_from_environment: bool,
 }
 
 impl Proxy {
     /// Like [`Proxy::new`], for the value of a variable such as `HTTPS_PROXY`.
-    pub(super) fn from_environment(url: &str, tls: &ClientConfig) -> Option<Self> {
-        let Some(proxy) = Self::new(url, tls) else {
-            tracing::warn!("ignoring the environment's proxy: it is not an http, https or socks5 URL");
-            return None;
-        };
-        Some(Self { is_from_environment: true, ..proxy })
+    pub(super) fn from_environment(value: &str, tls: &ClientConfig) -> Result<Self, InvalidProxy> {
+        Ok(Self { is_from_environment: true, ..Self::new(ProxyUrl::from_variable(value)?, tls) })
     }
 
-    /// `None` if the URL is invalid. As in client-go, an HTTPS proxy is verified with the cluster's TLS configuration.
-    pub(super) fn new(url: &str, tls: &ClientConfig) -> Option<Self> {
-        let url: Uri = url.parse().ok()?;
-        let scheme = url.scheme_str()?;
-        let host = url.host()?;
-        let default_port = match scheme {
-            "http" => 80,
-            "https" => 443,
-            "socks5" | "socks5h" => 1080,
-            _ => return None,
-        };
-
-        let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-        let credentials = url.authority()?.as_str().rsplit_once('@').map(|(userinfo, _)| {
-            let (user, password) = userinfo.split_once(':').unwrap_or((userinfo, ""));
-            (decode(user), decode(password))
-        });
-        let tls = (scheme == "https").then(|| {
+    /// As in client-go, an HTTPS proxy is verified with the cluster's TLS configuration.
+    pub(super) fn new(url: ProxyUrl, tls: &ClientConfig) -> Self {
+        let tls = (url.address().scheme_str() == Some("https")).then(|| {
             let mut tls = tls.clone();
             tls.alpn_protocols.clear();
             TlsConnector::from(Arc::new(tls))
         });
-
-        let url = format!("{scheme}://{host}:{}", url.port_u16().unwrap_or(default_port)).parse().ok()?;
-        Some(Self { url, credentials, tls, is_from_environment: false })
+        Self { url, tls, is_from_environment: false }
     }
 
     fn describe_failure(&self, server: &Uri, error: &(dyn Error + 'static)) -> String {
-        let mut text = format!("proxy {}", self.url);
+        let mut text = format!("proxy {}", self.url.address());
         if self.is_from_environment {
             let host = server.host().unwrap_or_default().trim_matches(['[', ']']);
             text = format!("{text} (NO_PROXY does not list {host})");
@@ -157,21 +132,20 @@ impl Proxy {
     }
 
     fn tunnel(self, server: Uri) -> BoxFuture<'static, Result<TokioIo<Socket>, BoxError>> {
-        let Self { url, credentials, tls, .. } = self;
+        let Self { url, tls, .. } = self;
         let to_proxy = tower::service_fn(move |url| dial(url, tls.clone()));
 
-        if matches!(url.scheme_str(), Some("socks5" | "socks5h")) {
-            let mut socks = SocksV5::new(url, to_proxy);
-            if let Some((user, password)) = credentials {
+        if url.is_socks() {
+            let mut socks = SocksV5::new(url.address().clone(), to_proxy);
+            if let Some((user, password)) = url.socks_credentials() {
                 socks = socks.with_auth(user, password);
             }
             return socks.call(server).map(|socket| socket.map_err(BoxError::from)).boxed();
         }
 
-        let mut tunnel = Tunnel::new(url, to_proxy);
-        if let Some((user, password)) = credentials {
-            let basic = format!("Basic {}", STANDARD.encode(format!("{user}:{password}")));
-            tunnel = tunnel.with_auth(HeaderValue::try_from(basic).expect("base64 is valid in a header"));
+        let mut tunnel = Tunnel::new(url.address().clone(), to_proxy);
+        if let Some(authorization) = url.authorization() {
+            tunnel = tunnel.with_auth(authorization);
         }
         tunnel.call(server).map(|socket| socket.map_err(BoxError::from)).boxed()
     }

@@ -94,6 +94,7 @@ declare -A tests_of_part=(
   # A feature's path with another runtime, form of the cluster, host or application.
   [variants]="
     api::access::components::
+    api::clients::fabric8_
     api::encryption::a_server_with_other_keys
     api::encryption::an_encrypted_stock_etcd
     api::history::a_deleted_namespace

@@ -1,7 +1,7 @@
-//! Third-party clients: an operator on the official Python client, the official JavaScript client, and Helm with hooks.
-//! The programs are in `clients/`; `scripts/setup --tests` installs the clients into `out/`.
+//! Third-party clients: an operator on the official Python client, the official JavaScript client, Fabric8, and Helm with hooks.
+//! The programs are in `clients/`; `scripts/setup --full-tests` installs the clients into `out/`.
 
-use crate::harness::machine::{Cluster, require_files};
+use crate::harness::machine::{Cluster, Form, binary, repository, require_files};
 
 const DIRECTORY: &str = "crates/testing/e2e/tests/e2e/api/clients";
 
@@ -15,6 +15,33 @@ pub fn official_clients_do_their_work(cluster: &Cluster) {
     let output = cluster.inside(&format!("out/bin/node {DIRECTORY}/crud.mjs {kubeconfig} out/clients"));
     assert!(output.ends_with("events seen"), "{output}");
     helm(cluster);
+}
+
+#[test]
+fn fabric8_works_with_the_admins_and_a_users_kubeconfig() {
+    assert!(
+        repository().join("out/fabric8").exists(),
+        "this test needs Fabric8; run `scripts/setup --full-tests`"
+    );
+    let cluster = Cluster::machine("fabric8", Form::Server);
+    cluster.start_skiff("server.log", &format!("{} --disable-agent", cluster.server_arguments()));
+    cluster.wait_for_server();
+
+    let state = cluster.state().display();
+    let class_path = format!("--class-path '{state}:out/fabric8/*'");
+    cluster.inside(&format!(
+        "out/java/bin/javac -Xlint:all -Werror {class_path} -d {state} {DIRECTORY}/Fabric8.java"
+    ));
+
+    let issue = format!("{} kubeconfig --data-dir {}", binary().display(), cluster.data().display());
+    cluster.inside(&format!("{issue} --user ann --group system:masters >{state}/ann"));
+
+    for kubeconfig in [cluster.kubeconfig(), cluster.state().join("ann")] {
+        let kubeconfig = kubeconfig.display();
+        let output =
+            cluster.inside(&format!("KUBECONFIG={kubeconfig} out/java/bin/java {class_path} Fabric8"));
+        assert_eq!(output, "ADDED one\nMODIFIED two\nlisted two\nDELETED two", "{kubeconfig}");
+    }
 }
 
 fn helm(cluster: &Cluster) {

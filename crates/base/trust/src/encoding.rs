@@ -1,21 +1,21 @@
 //! The rules of DER that Go enforces and x509-parser does not.
 
 const BOOLEAN: u8 = 0x01;
-const BIT_STRING: u8 = 0x03;
-const OCTET_STRING: u8 = 0x04;
-const SEQUENCE: u8 = 0x30;
+pub(crate) const BIT_STRING: u8 = 0x03;
+pub(crate) const OCTET_STRING: u8 = 0x04;
+pub(crate) const SEQUENCE: u8 = 0x30;
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
 /// The content of the OID 2.5.29.19.
 const BASIC_CONSTRAINTS: &[u8] = &[0x55, 0x1d, 0x13];
 
-struct Element<'a> {
-    tag: u8,
-    content: &'a [u8],
+pub(crate) struct Element<'a> {
+    pub tag: u8,
+    pub content: &'a [u8],
 }
 
 /// Splits concatenated elements. `None` if one is cut off, or its length is not in the shortest form.
-fn split(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
+pub(crate) fn split(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
     let mut elements = Vec::new();
     while !der.is_empty() {
         let (length, rest) = match der[1..] {
@@ -36,7 +36,7 @@ fn split(mut der: &[u8]) -> Option<Vec<Element<'_>>> {
 }
 
 /// The members of the sequence that `der` consists of.
-fn members(der: &[u8]) -> Option<Vec<Element<'_>>> {
+pub(crate) fn members(der: &[u8]) -> Option<Vec<Element<'_>>> {
     match split(der)?[..] {
         [Element { tag: SEQUENCE, content }] => split(content),
         _ => None,

@@ -135,11 +135,10 @@ fn find_by_pem_hash(bundle: &str, hash: &str) -> Result<String, PinMismatch> {
 
 fn find_by_public_key_hash(bundle: &str, hash: &str) -> Result<String, PinMismatch> {
     let mut found = Vec::new();
-    for block in pem::parse_many(bundle).unwrap_or_default() {
+    for block in trust::pem::blocks(bundle.as_bytes()) {
         let ca_hash = public_key_hash(block.contents()).unwrap_or_default();
         if ca_hash == hash {
-            let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-            return Ok(pem::encode_config(&block, config));
+            return Ok(pki::certificate_pem(block.contents()));
         }
         found.push(format!("sha256:{ca_hash}"));
     }

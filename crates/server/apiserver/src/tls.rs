@@ -15,7 +15,6 @@ use pki::Pki;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
-use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -35,9 +34,6 @@ pub enum TlsError {
     /// The client CA cannot be used.
     #[error("invalid client CA")]
     ClientCa(#[source] rustls::Error),
-    /// The front proxies' authorities cannot be read.
-    #[error("invalid front proxy CA")]
-    FrontProxyCa(#[from] rustls_pki_types::pem::Error),
     /// Every client would be a front proxy, and could impersonate any user.
     #[error(
         "the front proxy CA and the client CA have a certificate in common, so every client could act as a front proxy; set --requestheader-allowed-names"
@@ -173,8 +169,7 @@ impl Tls {
 
     /// Also trusts the front proxies of `rules`. Fails if they cannot be distinguished from other clients.
     pub fn with_front_proxies(self, rules: Arc<RequestHeader>) -> Result<Tls, TlsError> {
-        let authorities = CertificateDer::pem_slice_iter(rules.authorities.as_bytes());
-        let authorities: Vec<CertificateDer<'static>> = authorities.collect::<Result<_, _>>()?;
+        let authorities = trust::pem::certificates(rules.authorities.as_bytes());
         if rules.allowed_names.is_empty()
             && authorities.iter().any(|authority| self.authorities.contains(authority))
         {

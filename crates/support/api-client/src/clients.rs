@@ -12,7 +12,6 @@ use k8s_openapi::api::authentication::v1::UserInfo;
 use percent_encoding::percent_decode_str;
 use rustls::server::NoClientAuth;
 use rustls::server::danger::ClientCertVerifier;
-use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use trust::{ClientChain, Roots};
 
@@ -52,8 +51,8 @@ impl ClientAuthenticator {
     /// # Errors
     /// A bundle has no CA certificate.
     pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<ClientAuthenticator> {
-        let user_cas = parse_bundle(users.unwrap_or_default())?;
-        let front_proxy_cas = parse_bundle(front_proxies.unwrap_or_default())?;
+        let user_cas = trust::pem::certificates(users.unwrap_or_default());
+        let front_proxy_cas = trust::pem::certificates(front_proxies.unwrap_or_default());
 
         let mut authenticator = ClientAuthenticator::default();
         if users.is_some() {
@@ -114,10 +113,6 @@ impl ClientAuthenticator {
         Subject::of_certificate(certificate)
             .is_some_and(|subject| self.proxy_names.contains(&subject.common_name))
     }
-}
-
-fn parse_bundle(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>> {
-    Ok(CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>()?)
 }
 
 fn build_verifier(authorities: &[CertificateDer<'static>]) -> Result<Arc<Roots>> {

@@ -15,8 +15,6 @@ use http_connection::Handler;
 use instrumentation::{Component, POD_RESOURCES};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::authorization::v1::NonResourceAttributes;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
@@ -195,8 +193,8 @@ impl Server {
 }
 
 fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<ServingTls> {
-    let chain = CertificateDer::pem_slice_iter(tls.chain).collect::<Result<Vec<_>, _>>()?;
-    let key = PrivateKeyDer::from_pem_slice(tls.key)?;
+    let chain = trust::pem::certificates(tls.chain);
+    let key = trust::pem::private_key(tls.key)?;
     let mut config = options
         .builder()?
         .with_client_cert_verifier(tls.clients.verifier())
@@ -300,7 +298,7 @@ async fn authorize_get(
 }
 
 fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    headers.get(http::header::AUTHORIZATION)?.to_str().ok()?.strip_prefix("Bearer ")
+    api_machinery::go_text::bearer_token(headers.get(http::header::AUTHORIZATION)?.to_str().ok()?)
 }
 
 fn page_response(path: &str, page: String) -> TextResponse {

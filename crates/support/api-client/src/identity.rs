@@ -8,8 +8,6 @@ use offload::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 
 use crate::reload::Reloading;
@@ -20,9 +18,9 @@ pub enum IdentityError {
     /// A file cannot be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, std::io::Error),
-    /// They are not valid PEM.
-    #[error("invalid PEM certificate or key: {0}")]
-    Pem(rustls_pki_types::pem::Error),
+    /// There is no usable key.
+    #[error(transparent)]
+    Key(trust::pem::KeyError),
     /// There is no certificate.
     #[error("the PEM data contains no certificate")]
     Empty,
@@ -125,14 +123,12 @@ fn read_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
 
 /// Parses a certificate chain and checks that the key belongs to it.
 fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, IdentityError> {
-    let chain = CertificateDer::pem_slice_iter(certificate)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(IdentityError::Pem)?;
+    let chain = trust::pem::certificates(certificate);
     if chain.is_empty() {
         return Err(IdentityError::Empty);
     }
 
-    let key = PrivateKeyDer::from_pem_slice(key).map_err(IdentityError::Pem)?;
+    let key = trust::pem::private_key(key).map_err(IdentityError::Key)?;
     trust::certified_key(chain, key).map(Arc::new).map_err(IdentityError::Tls)
 }
 

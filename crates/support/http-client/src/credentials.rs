@@ -5,12 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::go_text::join_host_port;
 use api_machinery::value_ext::ValueExt;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
 use rustls::client::ResolvesClientCert;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
 
 use crate::kubeconfig::{authorization_header, data_or_file, find_entry, non_empty_field};
@@ -50,8 +49,7 @@ impl CredentialsFile {
         let users = &*self.users.get(|path, _| read_users(path).map(Some));
 
         // The order is that of upstream's `defaultAuthenticationInfoResolver`: with the port, without the default port, then `*`.
-        let with_port =
-            if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
+        let with_port = join_host_port(host, port);
         let mut found = find_user(users, &with_port);
         if found.is_none() && port == 443 {
             found = find_user(users, host);
@@ -144,12 +142,9 @@ pub(crate) fn parse_certificate(chain: &[u8], key: &[u8]) -> Result<Option<Arc<d
         return Ok(None);
     }
 
-    let chain = match CertificateDer::pem_slice_iter(chain).collect::<Result<Vec<_>, _>>() {
-        Ok(chain) if !chain.is_empty() => chain,
-        _ => bail!("client-certificate holds no PEM certificate"),
-    };
-    let key =
-        PrivateKeyDer::from_pem_slice(key).map_err(|_| anyhow!("client-key holds no PEM private key"))?;
+    let chain = trust::pem::certificates(chain);
+    ensure!(!chain.is_empty(), "client-certificate holds no PEM certificate");
+    let key = trust::pem::private_key(key).context("client-key")?;
     Ok(Some(trust::single_certificate(chain, key).context("client-certificate and client-key")?))
 }
 

@@ -72,9 +72,9 @@ impl Credential {
         &self.certificate_pem
     }
 
-    /// The key as PEM (PKCS #8).
+    /// The key as PEM, in the form for other programs.
     pub fn key_pem(&self) -> String {
-        self.key.serialize_pem()
+        trust::pem::encode_private_key(self.key.serialized_der())
     }
 
     /// The certificate.
@@ -91,7 +91,7 @@ impl Credential {
         Credential { certificate_pem: certificate.pem(), certificate: certificate.der().clone(), key }
     }
 
-    /// Certificate and key as one PEM text.
+    /// Certificate and key as one PEM text, to be stored. The key is in PKCS #8, the only form that 0.5 reads there.
     pub fn to_file(&self) -> String {
         format!("{}{}", self.certificate_pem, self.key.serialize_pem())
     }
@@ -119,15 +119,14 @@ impl Credential {
 
 /// A certificate (DER) as PEM.
 pub fn certificate_pem(der: &[u8]) -> String {
-    let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    pem::encode_config(&pem::Pem::new("CERTIFICATE", der), lines)
+    trust::pem::encode("CERTIFICATE", der)
 }
 
-/// The first private key of a text from the file at `path`.
+/// The first private key of a text from the file at `path`. Go's reader would skip a damaged key, and take that of a rotation.
 pub fn parse_private_key(text: &str, path: &Path) -> Result<KeyPair, PkiError> {
     let key =
         PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| PkiError::damaged(path, error))?;
-    KeyPair::try_from(&key).map_err(|error| PkiError::damaged(path, error))
+    KeyPair::try_from(trust::to_pkcs8(key.secret_der())).map_err(|error| PkiError::damaged(path, error))
 }
 
 /// A certificate authority.

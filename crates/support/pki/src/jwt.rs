@@ -12,10 +12,8 @@ use ring::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, RSA_PKCS1_SHA256,
     RsaKeyPair,
 };
-use rustls_pki_types::PrivatePkcs8KeyDer;
-use rustls_pki_types::pem::PemObject as _;
 
-/// The key is malformed, is not in PKCS #8, or is of a type that tokens are not signed with.
+/// The key is malformed, or is of a type that tokens are not signed with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported")]
 pub struct UnsupportedKey;
@@ -44,15 +42,15 @@ impl JwtSigner {
         JwtSigner::from_key_pair(&KeyPair::try_from(der).map_err(|_| UnsupportedKey)?)
     }
 
-    /// Reads a key in PKCS #8 from the first section of a PEM text.
+    /// Reads the first private key of a PEM text.
     pub fn from_pem(pem: &str) -> Result<JwtSigner, UnsupportedKey> {
-        JwtSigner::from_key_pair(&KeyPair::from_pem(pem).map_err(|_| UnsupportedKey)?)
+        let key = trust::pem::private_key(pem.as_bytes()).map_err(|_| UnsupportedKey)?;
+        JwtSigner::from_pkcs8(key.secret_der())
     }
 
-    /// Reads the first `PRIVATE KEY` section of a PEM text, for a verifier that accepts only RS256.
+    /// Like [`JwtSigner::from_pem`], for a verifier that accepts only RS256.
     pub fn from_rsa_pem(pem: &str) -> Result<JwtSigner, UnsupportedKey> {
-        let der = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes()).map_err(|_| UnsupportedKey)?;
-        let signer = JwtSigner::from_pkcs8(der.secret_pkcs8_der())?;
+        let signer = JwtSigner::from_pem(pem)?;
         match signer.key {
             PrivateKey::Rsa(_) => Ok(signer),
             PrivateKey::P256(_) | PrivateKey::P384(_) => Err(UnsupportedKey),

@@ -8,7 +8,6 @@ use jiff::Timestamp;
 use offload::PathExt;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::error::PkiError;
@@ -23,7 +22,7 @@ const MAX_BRIDGES: usize = 3;
 
 /// The certificates in a PEM text. Other and damaged entries are left out.
 pub fn certificates(pem: &str) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect()
+    trust::pem::certificates(pem.as_bytes())
 }
 
 /// The public facts of a certificate.

@@ -96,8 +96,8 @@ impl UserRequest {
         let unnamed = rcgen::CertificateParams::default().serialize_request(&key)?;
         let request = subject::replace(Signed::Request, unnamed.der(), user, groups, &key)?;
 
-        let request = pem::encode(&pem::Pem::new("CERTIFICATE REQUEST", request));
-        Ok(UserRequest { key: key.serialize_pem(), request })
+        let request = trust::pem::encode("CERTIFICATE REQUEST", &request);
+        Ok(UserRequest { key: trust::pem::encode_private_key(key.serialized_der()), request })
     }
 }
 

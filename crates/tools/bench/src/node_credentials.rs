@@ -8,8 +8,6 @@ use api_client::identity::Identity;
 use api_client::kubeconfig::Endpoint;
 use api_machinery::clock::Clock;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
-use rustls_pki_types::PrivateKeyDer;
-use rustls_pki_types::pem::PemObject as _;
 
 /// Issues node certificates from the cluster's client CA. Their keys exist only in memory.
 pub struct NodeCredentials(Issuer<'static, KeyPair>);
@@ -25,7 +23,7 @@ impl NodeCredentials {
     /// Either text may hold both the certificate and the key.
     fn parse(certificate: &str, key: &str) -> Result<Self> {
         let parse_key = || {
-            let der = PrivateKeyDer::from_pem_slice(pki::to_pkcs8(key)?.as_bytes())?;
+            let der = trust::pem::private_key(key.as_bytes())?;
             anyhow::Ok(KeyPair::try_from(&der)?)
         };
         let key = parse_key().context("invalid --cluster-signing-key-file")?;

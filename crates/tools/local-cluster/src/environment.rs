@@ -72,7 +72,7 @@ pub fn translate_proxy_variables(
         *url = replace_loopback(url, description.subnet.host());
     }
 
-    let exempt = lookup("NO_PROXY").or_else(|| lookup("no_proxy"));
+    let exempt = ["NO_PROXY", "no_proxy"].into_iter().filter_map(&lookup).find(|list| !list.is_empty());
     if !variables.is_empty() && exempt.as_deref() != Some("*") {
         // No proxy can reach into the cluster.
         let inner = description.inner_networks().join(",");
@@ -186,17 +186,12 @@ fn write_bundle(bundle: &Path, files: &[PathBuf]) -> Result<()> {
 
 /// Only the certificates: a private key beside them stays on this machine.
 fn read_certificates(file: &Path) -> Result<String> {
-    const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-    const END: &str = "-----END CERTIFICATE-----";
-
     let mut bytes = Vec::new();
     let mut input = std::fs::File::open(file)?.take(MAX_CA_FILE_BYTES + 1);
     input.read_to_end(&mut bytes)?;
     ensure!(input.limit() > 0, "it is larger than 16 MiB");
 
-    let text = String::from_utf8_lossy(&bytes);
-    let bodies = text.split(BEGIN).skip(1).filter_map(|block| block.split_once(END));
-    Ok(bodies.flat_map(|(body, _)| [BEGIN, body, END, "\n"]).collect())
+    Ok(trust::pem::certificates(&bytes).iter().map(|der| pki::certificate_pem(der)).collect())
 }
 
 #[cfg(test)]

@@ -11,8 +11,11 @@ use crate::layout::Layout;
 
 /// The kubeconfig's credentials as files in the cluster's directory, for the context in the user's kubeconfig.
 pub const CA_FILE: &str = "ca.crt";
-/// The key is in the certificate's file, so that both are renewed in one step.
-pub const CLIENT_FILE: &str = "admin.pem";
+/// Java's clients read neither the certificate nor the key from a file that has both.
+pub const CERTIFICATE_FILE: &str = "admin.crt";
+pub const KEY_FILE: &str = "admin.key";
+/// Stored data: the contexts that 0.5 added refer to this file, which has both.
+const PAIR_FILE: &str = "admin.pem";
 
 /// The control plane always gets this long to write its files.
 const MIN_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -58,10 +61,17 @@ pub fn write_credential_files(layout: &Layout, admin_kubeconfig: &str) -> Result
     };
     let authority = decode(&config["clusters"][0]["cluster"]["certificate-authority-data"])?;
     let user = &config["users"][0]["user"];
-    let client = decode(&user["client-certificate-data"])? + &decode(&user["client-key-data"])?;
+    let certificate = decode(&user["client-certificate-data"])?;
+    let key = decode(&user["client-key-data"])?;
 
     pki::write_if_changed(&layout.directory.join(CA_FILE), &authority)?;
-    pki::write_if_changed(&layout.directory.join(CLIENT_FILE), &client)?;
+    pki::write_if_changed(&layout.directory.join(KEY_FILE), &key)?;
+    pki::write_if_changed(&layout.directory.join(CERTIFICATE_FILE), &certificate)?;
+
+    let pair_file = layout.directory.join(PAIR_FILE);
+    if pair_file.exists() {
+        pki::write_if_changed(&pair_file, &(certificate + &key))?;
+    }
     Ok(())
 }
 

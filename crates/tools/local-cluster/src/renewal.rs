@@ -61,17 +61,23 @@ mod tests {
         pki.write_kubeconfigs("https://server").expect("written");
         refresh_kubeconfig(&layout, &servers).expect("nothing to refresh");
         assert!(
-            !layout.directory.join(crate::kubeconfig::CLIENT_FILE).exists(),
+            !layout.directory.join(crate::kubeconfig::KEY_FILE).exists(),
             "the cluster is still being created"
         );
 
         write_if_changed(&layout.kubeconfig(), &pki.kubeconfig(Client::Admin, "https://switch"))
             .expect("written");
+        let file = |name: &str| layout.directory.join(name);
+        write_if_changed(&file("admin.pem"), "of an earlier release").expect("written");
         assert!(pki.renew(&Clock::system(), &entropy).expect("renewed"));
         pki.write_kubeconfigs("https://server").expect("written");
         refresh_kubeconfig(&layout, &servers).expect("refreshed");
         let read = |path: &std::path::Path| std::fs::read_to_string(path).expect("a file");
         assert_eq!(read(&layout.kubeconfig()), pki.kubeconfig(Client::Admin, "https://switch"));
+        let admin = pki.client(Client::Admin);
+        assert_eq!(read(&file("admin.crt")), admin.certificate_pem());
+        assert_eq!(read(&file("admin.key")), admin.key_pem());
+        assert_eq!(read(&file("admin.pem")), read(&file("admin.crt")) + &admin.key_pem());
 
         let description = include_str!("../fixtures/format-2/cluster.json");
         std::fs::write(layout.description_file(), description).expect("written");

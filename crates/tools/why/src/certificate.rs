@@ -2,8 +2,6 @@
 
 use k8s_openapi::ByteString;
 use k8s_openapi::jiff::Timestamp;
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 use serde_json::Value;
 use x509_parser::extensions::GeneralName;
 
@@ -38,7 +36,7 @@ pub struct Notice {
 
 /// The certificates in PEM text, without damaged ones.
 pub fn parse(pem: &[u8]) -> Vec<Certificate> {
-    let all = CertificateDer::pem_slice_iter(pem).take(MAX_CERTIFICATES).flatten();
+    let all = trust::pem::certificates(pem).into_iter().take(MAX_CERTIFICATES);
     all.filter_map(|der| Certificate::from_der(&der)).collect()
 }
 

@@ -81,7 +81,7 @@ fn check_ca_bundle(bundle: &str) -> Result<(), CaBundleError> {
         return Ok(());
     }
 
-    let blocks = STANDARD.decode(bundle).ok().and_then(|bytes| pem::parse_many(bytes).ok());
+    let blocks = STANDARD.decode(bundle).ok().map(|bytes| trust::pem::blocks(&bytes).collect::<Vec<_>>());
     let blocks = blocks.filter(|blocks| !blocks.is_empty()).ok_or(CaBundleError::NotPem)?;
 
     let mut error = CaBundleError::NoCertificate;

@@ -104,7 +104,7 @@ fn validate_trust_anchors(bundle: &At, errors: &mut Errors) {
     }
 
     let error_count = errors.len();
-    let blocks = pem::parse_many(bundle.text()).unwrap_or_default();
+    let blocks: Vec<_> = trust::pem::blocks(bundle.text().as_bytes()).collect();
     let mut indices: BTreeMap<&[u8], Vec<String>> = BTreeMap::new();
     for (index, block) in blocks.iter().enumerate() {
         match trust_anchor_error(block) {
@@ -131,7 +131,7 @@ fn validate_trust_anchors(bundle: &At, errors: &mut Errors) {
 }
 
 /// Why a PEM block is not a trust anchor.
-fn trust_anchor_error(block: &pem::Pem) -> Option<String> {
+fn trust_anchor_error(block: &trust::pem::Pem) -> Option<String> {
     if block.tag() != "CERTIFICATE" {
         return Some(format!("has bad block type: {}", block.tag()));
     }

@@ -306,7 +306,8 @@ fn validate_status_update(new: &Value, old: &Value, errors: &mut Errors) {
 }
 
 fn validate_certificates(certificate: &At, errors: &mut Errors) {
-    let blocks = STANDARD.decode(certificate.text()).ok().and_then(|bytes| pem::parse_many(bytes).ok());
+    let blocks =
+        STANDARD.decode(certificate.text()).ok().map(|bytes| trust::pem::blocks(&bytes).collect::<Vec<_>>());
     let detail = match blocks.filter(|blocks| !blocks.is_empty()) {
         Some(blocks) => blocks.iter().find_map(certificate_block_error),
         None => Some("must contain at least one CERTIFICATE PEM block".to_owned()),
@@ -316,7 +317,7 @@ fn validate_certificates(certificate: &At, errors: &mut Errors) {
     }
 }
 
-fn certificate_block_error(block: &pem::Pem) -> Option<String> {
+fn certificate_block_error(block: &trust::pem::Pem) -> Option<String> {
     if block.tag() != "CERTIFICATE" {
         return Some(format!("only CERTIFICATE PEM blocks are allowed, found {}", go_quote(block.tag())));
     }

@@ -255,7 +255,7 @@ fn validate_issued_certificate(status: &At, spec: &At, errors: &mut Errors) {
         return chain.too_long(errors, MAX_CHAIN_BYTES);
     }
 
-    let blocks = pem::parse_many(chain.text()).unwrap_or_default();
+    let blocks: Vec<_> = trust::pem::blocks(chain.text().as_bytes()).collect();
     let Some(leaf) = blocks.first() else {
         return chain.invalid(errors, "issued certificate chain must contain at least one certificate");
     };

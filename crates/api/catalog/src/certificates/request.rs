@@ -26,8 +26,8 @@ pub(super) enum CsrError {
 /// Checks that a base64 string is a PEM-encoded PKCS #10 request that its own key has signed.
 pub(super) fn check(encoded: &str) -> Result<(), CsrError> {
     let bytes = STANDARD.decode(encoded)?;
-    let block = match pem::parse(&bytes) {
-        Ok(block) if block.tag() == "CERTIFICATE REQUEST" => block,
+    let block = match trust::pem::blocks(&bytes).next() {
+        Some(block) if block.tag() == "CERTIFICATE REQUEST" => block,
         _ => return Err(CsrError::WrongPemType),
     };
 

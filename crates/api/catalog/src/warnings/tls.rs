@@ -3,9 +3,9 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use pem::Pem;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::Value;
+use trust::pem::{self, Pem};
 use x509_parser::asn1_rs::{Any, FromDer, Tag};
 
 use crate::fill::text;
@@ -23,7 +23,9 @@ pub(super) fn secret(secret: &Value, _: Option<&Value>) -> Vec<String> {
         return Vec::new();
     }
 
-    let read = |key| pem_blocks(&STANDARD.decode(text(&secret["data"], key)).unwrap_or_default());
+    let read = |key| -> Vec<Pem> {
+        pem::blocks(&STANDARD.decode(text(&secret["data"], key)).unwrap_or_default()).collect()
+    };
     match check_pair(&read("tls.crt"), &read("tls.key")) {
         Ok(()) => Vec::new(),
         Err(error) => vec![error.to_string()],
@@ -63,15 +65,6 @@ enum KeyPairError {
     KeyMismatch,
 }
 
-/// The well-formed blocks; Go skips the others.
-fn pem_blocks(bytes: &[u8]) -> Vec<Pem> {
-    let text = String::from_utf8_lossy(bytes);
-    text.split("-----BEGIN ")
-        .skip(1)
-        .filter_map(|rest| pem::parse(format!("-----BEGIN {rest}")).ok())
-        .collect()
-}
-
 fn tags(blocks: &[Pem]) -> String {
     blocks.iter().map(Pem::tag).collect::<Vec<_>>().join(" ")
 }
@@ -85,8 +78,7 @@ fn find_certificate(blocks: &[Pem]) -> Result<&Pem, KeyPairError> {
 }
 
 fn find_key(blocks: &[Pem]) -> Result<&Pem, KeyPairError> {
-    let is_key = |block: &&Pem| block.tag() == "PRIVATE KEY" || block.tag().ends_with(" PRIVATE KEY");
-    blocks.iter().find(is_key).ok_or_else(|| match blocks {
+    blocks.iter().find(|block| pem::is_private_key(block)).ok_or_else(|| match blocks {
         [] => KeyPairError::NoKeyPem,
         [only] if only.tag() == "CERTIFICATE" => KeyPairError::CertificateInsteadOfKey,
         _ => KeyPairError::NoKeyBlock { skipped: tags(blocks) },

@@ -78,7 +78,7 @@ pub(super) fn expires_at(request: &CertificateSigningRequest) -> Timestamp {
 
 fn certificate_expiry(request: &CertificateSigningRequest) -> Option<Timestamp> {
     let pem = request.status.as_ref()?.certificate.as_ref()?;
-    let block = pem::parse(&pem.0).ok()?;
+    let block = trust::pem::blocks(&pem.0).next()?;
     let (_, parsed) = x509_parser::parse_x509_certificate(block.contents()).ok()?;
     Some(pki::certificate_time(parsed.validity().not_after))
 }

@@ -68,8 +68,6 @@ pub struct ParsedCsr {
 /// Why a PKCS #10 request cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ParseError {
-    #[error(transparent)]
-    Pem(#[from] pem::PemError),
     #[error("PEM block type must be CERTIFICATE REQUEST")]
     BlockType,
     #[error(transparent)]
@@ -82,7 +80,7 @@ pub enum ParseError {
 
 /// Parses a request and verifies its signature.
 pub fn parse(pem_bytes: &[u8]) -> Result<ParsedCsr, ParseError> {
-    let block = pem::parse(pem_bytes)?;
+    let block = trust::pem::blocks(pem_bytes).next().ok_or(ParseError::BlockType)?;
     if block.tag() != "CERTIFICATE REQUEST" {
         return Err(ParseError::BlockType);
     }

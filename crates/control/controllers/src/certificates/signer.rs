@@ -99,11 +99,14 @@ impl Authority {
     /// Takes a certificate and its key in PEM. `entropy` generates serial numbers.
     pub fn from_pem(certificate: &str, key: &str, entropy: Entropy) -> Result<Authority, AuthorityError> {
         let bad = |error: String| AuthorityError::Certificate(error);
-        let block = pem::parse(certificate).map_err(|error| bad(error.to_string()))?;
+        let chain = trust::pem::certificates(certificate.as_bytes());
+        let first = chain.first().ok_or_else(|| bad("no PEM certificate found".to_owned()))?;
         let (_, parsed) =
-            x509_parser::parse_x509_certificate(block.contents()).map_err(|error| bad(error.to_string()))?;
+            x509_parser::parse_x509_certificate(first).map_err(|error| bad(error.to_string()))?;
 
-        let key = rcgen::KeyPair::from_pem(key).map_err(|error| AuthorityError::Key(error.to_string()))?;
+        let key = trust::pem::private_key(key.as_bytes())
+            .map_err(|error| AuthorityError::Key(error.to_string()))?;
+        let key = rcgen::KeyPair::try_from(&key).map_err(|error| AuthorityError::Key(error.to_string()))?;
         if parsed.public_key().subject_public_key.data.as_ref() != rcgen::PublicKeyData::der_bytes(&key) {
             return Err(AuthorityError::Key("it does not match the CA certificate".to_owned()));
         }
@@ -177,8 +180,7 @@ impl Authority {
 
         let signature = self.key.sign(&body)?;
         let certificate = der::sequence(&[&body, self.algorithm, &der::bits(&signature)]);
-        let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-        Ok(pem::encode_config(&pem::Pem::new("CERTIFICATE", certificate), config) + &self.intermediates)
+        Ok(pki::certificate_pem(&certificate) + &self.intermediates)
     }
 
     fn extensions(&self, csr: &ParsedCsr, usages: &[String]) -> Vec<u8> {

@@ -178,6 +178,8 @@ fn authority() -> (Authority, String) {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.self_signed(&key).unwrap().pem();
     let authority = Authority::from_pem(&certificate, &key.serialize_pem(), Entropy::seeded(1)).unwrap();
+    let key_first = trust::pem::encode_private_key(key.serialized_der()) + &certificate;
+    Authority::from_pem(&key_first, &key_first, Entropy::seeded(1)).expect("one file with both");
     let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap().serialize_pem();
     assert!(Authority::from_pem(&certificate, &other, Entropy::seeded(1)).is_err(), "another key");
     (authority, certificate)

@@ -3,7 +3,7 @@
 mod settings;
 
 use std::convert::Infallible;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -192,7 +192,7 @@ impl KubeControllerManagerFlags {
             let [certificate_file, key_file] = &files;
             let flag = format!("{prefix}-cert-file");
             let certificate = read_text(&flag, certificate_file)?;
-            let key = read_keys(&format!("{prefix}-key-file"), key_file)?;
+            let key = read_text(&format!("{prefix}-key-file"), key_file)?;
             let authority = Authority::from_pem(&certificate, &key, Entropy::from_os());
             anyhow::Ok(Arc::new(authority.context(flag)?.with_max_duration(longest)))
         });
@@ -203,7 +203,7 @@ impl KubeControllerManagerFlags {
         let flag = "--service-account-private-key-file";
         let Some(path) = &self.service_account_private_key_file else { return Ok(None) };
 
-        let signer = Signer::from_pem(&read_keys(flag, path)?);
+        let signer = Signer::from_pem(&read_text(flag, path)?);
         let signer = signer.with_context(|| format!("{flag}: {}", path.display()))?;
         Ok(Some(Arc::new(signer)))
     }
@@ -222,10 +222,6 @@ impl KubeControllerManagerFlags {
         anyhow::ensure!(!self.cluster_cidr.is_empty(), "--allocate-node-cidrs needs --cluster-cidr");
         self.settings.node_ranges(&self.cluster_cidr).map(Some)
     }
-}
-
-fn read_keys(flag: &str, path: &Path) -> Result<String> {
-    pki::to_pkcs8(&read_text(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
 }
 
 #[cfg(test)]

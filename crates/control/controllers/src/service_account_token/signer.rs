@@ -32,7 +32,7 @@ impl std::fmt::Debug for Signer {
 }
 
 impl Signer {
-    /// Takes a private key in PEM (PKCS #8). The API servers must know its public key.
+    /// Takes a private key in PEM. The API servers must know its public key.
     pub fn from_pem(pem: &str) -> Result<Signer, SignerError> {
         let key = JwtSigner::from_pem(pem).map_err(|UnsupportedKey| SignerError::Key)?;
         let header = json!({"alg": key.algorithm(), "kid": key_id(key.public_key_info())}).to_string();

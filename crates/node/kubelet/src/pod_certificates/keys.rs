@@ -4,7 +4,6 @@
 use anyhow::bail;
 use p521::ecdsa::signature::Signer as _;
 use p521::elliptic_curve::Generate as _;
-use pem::{EncodeConfig, LineEnding, Pem};
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use rsa::pkcs8::EncodePrivateKey as _;
 use rustls::pki_types::alg_id;
@@ -71,8 +70,7 @@ fn generate_p521() -> anyhow::Result<GeneratedKey> {
         fields.next().write_bitvec_bytes(signature.as_bytes(), signature.as_bytes().len() * 8);
     });
 
-    let block = Pem::new("PRIVATE KEY", secret.to_pkcs8_der()?.as_bytes());
-    let pem = pem::encode_config(&block, EncodeConfig::new().set_line_ending(LineEnding::LF));
+    let pem = trust::pem::encode("PRIVATE KEY", secret.to_pkcs8_der()?.as_bytes());
     Ok(GeneratedKey { pem, request: der_sequence(&signed) })
 }
 
@@ -98,7 +96,7 @@ mod tests {
 
             let public_key = &request.certification_request_info.subject_pki.subject_public_key.data;
             assert_eq!(public_key.len(), public_key_bytes, "{key_type}");
-            assert_eq!(pem::parse(&key.pem).expect(key_type).tag(), "PRIVATE KEY");
+            assert_eq!(trust::pem::blocks(key.pem.as_bytes()).next().expect(key_type).tag(), "PRIVATE KEY");
         }
         assert!(generate("DSA").await.is_err());
     }

@@ -17,7 +17,6 @@ use k8s_openapi::api::core::v1::{Node, Pod, PodCertificateProjection, ServiceAcc
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, OwnerReference};
 use kube::api::{PostParams, WatchEvent};
 use offload::Mutex;
-use pem::{EncodeConfig, LineEnding, Pem};
 
 use crate::api::REQUEST_TIMEOUT;
 use crate::pod::{name, namespace, spec, uid};
@@ -188,11 +187,10 @@ impl Requester<'_> {
         }
 
         let status = request.status.unwrap_or_default();
-        let blocks = pem::parse_many(status.certificate_chain.unwrap_or_default())?;
         // Drop any text between the certificates.
-        let blocks: Vec<_> =
-            blocks.into_iter().map(|block| Pem::new("CERTIFICATE", block.into_contents())).collect();
-        let chain = pem::encode_many_config(&blocks, EncodeConfig::new().set_line_ending(LineEnding::LF));
+        let chain: String = trust::pem::blocks(status.certificate_chain.unwrap_or_default().as_bytes())
+            .map(|block| pki::certificate_pem(block.contents()))
+            .collect();
 
         let (Some(renew_at), Some(expires)) = (status.begin_refresh_at, status.not_after) else {
             bail!("PodCertificateRequest {:?} has no validity period in its status", pending.name);

@@ -25,14 +25,11 @@ pub(super) fn anchors(
 
     let mut certificates = BTreeSet::new();
     for bundle in selected {
-        let blocks = pem::parse_many(&bundle.spec.trust_bundle)
-            .map_err(|error| ConfigError::new(format!("while normalizing trust anchors: {error}")))?;
-        certificates.extend(blocks.into_iter().map(pem::Pem::into_contents));
+        certificates.extend(
+            trust::pem::blocks(bundle.spec.trust_bundle.as_bytes()).map(trust::pem::Pem::into_contents),
+        );
     }
-
-    let encoding = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    let blocks = certificates.into_iter().map(|anchor| pem::Pem::new("CERTIFICATE", anchor));
-    Ok(blocks.map(|block| pem::encode_config(&block, encoding)).collect())
+    Ok(certificates.iter().map(|anchor| pki::certificate_pem(anchor)).collect())
 }
 
 fn select_bundles<'a>(

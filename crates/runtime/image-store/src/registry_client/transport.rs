@@ -16,8 +16,6 @@ use http_client::retry::{Failure, Retries, is_repeatable};
 use http_client::{CallError, Client, ClientOptions, Proxies};
 use offload::Mutex;
 use rustls::ClientConfig;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use trust::Roots;
 
 use super::endpoints::Location;
@@ -173,12 +171,8 @@ fn load_tls_config(tls: &Tls) -> anyhow::Result<ClientConfig> {
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
 
     if tls.has_client_certificate() {
-        let chain = CertificateDer::pem_slice_iter(&read_pem(&tls.cert_file)?)
-            .collect::<Result<_, _>>()
-            .context("cert_file")?;
-        let key = PrivateKeyDer::from_pem_slice(&read_pem(&tls.key_file)?)
-            .ok()
-            .context("key_file holds no PEM private key")?;
+        let chain = trust::pem::certificates(&read_pem(&tls.cert_file)?);
+        let key = trust::pem::private_key(&read_pem(&tls.key_file)?).context("key_file")?;
         config.client_auth_cert_resolver =
             trust::single_certificate(chain, key).context("cert_file and key_file")?;
     }

@@ -10,8 +10,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use pki::access::Standing;
 use pod_rules::helm::CONTROL_PLANE_LABEL;
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 use store::Txn;
 
@@ -101,7 +99,7 @@ impl Access {
         }
 
         let chain = STANDARD.decode(new.str_at("/status/certificate")).ok()?;
-        let certificate = ClientCertificate::read(&CertificateDer::from_pem_slice(&chain).ok()?)?;
+        let certificate = ClientCertificate::read(trust::pem::certificates(&chain).first()?)?;
         Some(IssuedCertificate(Box::new(certificate)))
     }
 

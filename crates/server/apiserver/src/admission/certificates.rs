@@ -182,7 +182,7 @@ async fn has_signer_permission(
 /// The subject that a CertificateSigningRequest asks for; `None` if it holds no CSR.
 pub fn requested_subject(object: &Value) -> Option<Result<Subject, SubjectError>> {
     let bytes = STANDARD.decode(object.str_at("/spec/request")).ok()?;
-    let block = pem::parse(&bytes).ok()?;
+    let block = trust::pem::blocks(&bytes).next()?;
     let (_, parsed) = X509CertificationRequest::from_der(block.contents()).ok()?;
     Some(Subject::read(&parsed.certification_request_info.subject))
 }

@@ -97,7 +97,10 @@ fn admit_csr(node: &str, request: &AdmissionRequest<'_>) -> Result<(), ApiError>
         return Ok(());
     }
 
-    let block = STANDARD.decode(object.str_at("/spec/request")).ok().and_then(|bytes| pem::parse(bytes).ok());
+    let block = STANDARD
+        .decode(object.str_at("/spec/request"))
+        .ok()
+        .and_then(|bytes| trust::pem::blocks(&bytes).next());
     let parsed = block.as_ref().and_then(|block| X509CertificationRequest::from_der(block.contents()).ok());
     let Some((_, parsed)) = parsed else {
         return deny(request, "unable to parse csr: PEM block type must be CERTIFICATE REQUEST");

@@ -151,17 +151,14 @@ fn merge_settings(
 
 /// The union of two CA bundles, without expired certificates.
 fn merge_ca_bundles(published: &str, own: &str, now: Timestamp) -> String {
-    let mut all: Vec<pem::Pem> = Vec::new();
-    for block in [published, own].into_iter().flat_map(|text| pem::parse_many(text).unwrap_or_default()) {
-        let certificate = CertificateDer::from(block.contents());
+    let mut all: Vec<CertificateDer<'_>> = Vec::new();
+    for certificate in [published, own].into_iter().flat_map(pki::rotation::certificates) {
         let is_valid = certificate_ends(&certificate).is_some_and(|ends| ends > now);
-        if is_valid && !all.iter().any(|published| published.contents() == block.contents()) {
-            all.push(block);
+        if is_valid && !all.contains(&certificate) {
+            all.push(certificate);
         }
     }
-
-    let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    all.iter().map(|block| pem::encode_config(block, lines)).collect()
+    all.iter().map(|certificate| pki::certificate_pem(certificate)).collect()
 }
 
 /// The union of two lists, as JSON.

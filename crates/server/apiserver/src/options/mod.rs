@@ -15,12 +15,10 @@ use api_machinery::entropy::Entropy;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args};
 use field_support::flags::Program;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::sync::watch;
 
 pub use self::settings::ApiserverSettings;
-use self::settings::read_keys;
 use crate::RequestHeader;
 use crate::config::{Authentication, AuthenticationUpdate};
 use crate::gate::Methods;
@@ -158,9 +156,7 @@ fn service_ranges(ranges: &[Range]) -> Result<(Range, Option<Range>)> {
 
 /// All certificates in a file, of which there must be one.
 fn read_certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let pem = read_file(flag, path)?;
-    let found = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>();
-    let found = found.with_context(|| format!("{flag}: {}", path.display()))?;
+    let found = trust::pem::certificates(&read_file(flag, path)?);
     if found.is_empty() {
         bail!("{flag}: {} holds no certificate", path.display());
     }
@@ -168,8 +164,7 @@ fn read_certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'stat
 }
 
 fn read_private_key(flag: &str, path: &Path) -> Result<PrivateKeyDer<'static>> {
-    PrivateKeyDer::from_pem_slice(&read_file(flag, path)?)
-        .with_context(|| format!("{flag}: {}", path.display()))
+    trust::pem::private_key(&read_file(flag, path)?).with_context(|| format!("{flag}: {}", path.display()))
 }
 
 impl KubeApiserverFlags {
@@ -303,7 +298,7 @@ impl KubeApiserverFlags {
             return tokens.context("--service-account-signing-endpoint");
         }
 
-        let pem = read_keys(flag, key_file.with_context(|| format!("{flag} is required"))?)?;
+        let pem = read_text(flag, key_file.with_context(|| format!("{flag} is required"))?)?;
         let tokens = Tokens::from_pem(&pem, &options.issuers[0], entropy.clone());
         tokens.and_then(|tokens| tokens.with_options(&options)).context(flag)
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use api_client::options::read_text;
 use api_machinery::duration::parse_setting;
 use clap::{ArgAction, Args};
 use transport::tls::TlsOptions;
@@ -231,7 +232,7 @@ impl ApiserverSettings {
         let mut keys = Vec::new();
         for path in &self.service_account_key_file {
             let flag = "--service-account-key-file";
-            let pem = read_keys(flag, path)?;
+            let pem = read_text(flag, path)?;
             Tokens::check_keys(&pem).with_context(|| format!("{flag}: {}", path.display()))?;
             keys.push(pem);
         }
@@ -271,12 +272,6 @@ fn read_tracing(path: &Path) -> Result<traces::TracingConfig> {
         .map_err(|error| anyhow!("--tracing-config-file: {}: {error}", path.display()))
 }
 
-pub(super) fn read_keys(flag: &str, path: &Path) -> Result<String> {
-    let text = offload::fs::read_to_string(path)
-        .with_context(|| format!("{flag}: cannot read {}", path.display()))?;
-    pki::to_pkcs8(&text).with_context(|| format!("{flag}: {}", path.display()))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -300,7 +295,7 @@ mod tests {
         for (arg, message) in [
             ("authorization-mode=Webhook", "config file not passed"),
             ("runtime-config=batch/v1=false", "cannot be disabled"),
-            ("runtime-config=batch/v2alpha1", "not implemented"),
+            ("runtime-config=batch/v2", "not implemented"),
             ("request-timeout=0s", "greater than 0"),
             ("etcd-compaction-interval=0", "needs etcd"),
             ("tls-min-version=1.2", "--tls-min-version"),

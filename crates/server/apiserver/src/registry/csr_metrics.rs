@@ -62,9 +62,8 @@ impl Issuance {
 
 /// How long the first certificate of a chain is valid.
 fn validity_seconds(chain: &str) -> Option<i64> {
-    let text = String::from_utf8(STANDARD.decode(chain).ok()?).ok()?;
-    let blocks = pem::parse_many(text.as_str()).ok()?;
-    let (_, certificate) = X509Certificate::from_der(blocks.first()?.contents()).ok()?;
+    let chain = trust::pem::certificates(&STANDARD.decode(chain).ok()?);
+    let (_, certificate) = X509Certificate::from_der(chain.first()?).ok()?;
     let validity = certificate.validity();
     Some(validity.not_after.timestamp() - validity.not_before.timestamp())
 }

@@ -8,8 +8,6 @@ use api_machinery::status::ApiError;
 use http::request::Parts;
 use http::{Method, Response};
 use pki::access::{Report, USERS_PATH, is_person};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject as _;
 use serde_json::{Value, json};
 use store::Revision;
 use tokio::time::Instant;
@@ -92,7 +90,7 @@ async fn report(registry: &Registry) -> Result<Value, ApiError> {
 }
 
 async fn record(registry: &Registry, pem: &[u8]) -> Result<Value, ApiError> {
-    let der = CertificateDer::from_pem_slice(pem).ok();
+    let der = trust::pem::certificates(pem).into_iter().next();
     let certificate = der.as_ref().and_then(ClientCertificate::read);
     let certificate =
         certificate.ok_or_else(|| ApiError::bad_request("the body must be a certificate in PEM"))?;

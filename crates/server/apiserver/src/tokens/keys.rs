@@ -10,7 +10,6 @@ use ring::signature::{
     ECDSA_P256_SHA256_FIXED, ECDSA_P384_SHA384_FIXED, RSA_PKCS1_2048_8192_SHA256, UnparsedPublicKey,
     VerificationAlgorithm,
 };
-use rustls_pki_types::pem::{PemObject, SectionKind};
 use serde_json::{Value, json};
 use x509_parser::oid_registry::{OID_EC_P256, OID_NIST_EC_P384, OID_NIST_EC_P521};
 use x509_parser::prelude::{FromDer, SubjectPublicKeyInfo};
@@ -18,8 +17,7 @@ use x509_parser::public_key::{PublicKey, RSAPublicKey};
 
 use super::TokenError;
 
-const SUPPORTED: &str = "only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported, as PUBLIC KEY or \
-                         PRIVATE KEY (PKCS #8)";
+const SUPPORTED: &str = "only RSA keys of 2048 bits or more and ECDSA keys on P-256 or P-384 are supported";
 const MIN_RSA_BITS: usize = 2048;
 
 fn invalid_key(reason: impl ToString) -> TokenError {
@@ -110,17 +108,20 @@ impl Verifier {
     /// All keys in a PEM file, of which there must be one.
     pub(super) fn all_from_pem(pem: &str) -> Result<Vec<Verifier>, TokenError> {
         let mut found = Vec::new();
-        for section in <(SectionKind, Vec<u8>)>::pem_slice_iter(pem.as_bytes()) {
-            let (kind, der) = section.map_err(invalid_key)?;
-            found.push(match kind {
-                SectionKind::PublicKey => Verifier::new(&der)?,
-                SectionKind::Certificate => {
-                    let (_, certificate) = x509_parser::parse_x509_certificate(&der).map_err(invalid_key)?;
-                    Verifier::new(certificate.public_key().raw)?
+        for block in trust::pem::blocks(pem.as_bytes()) {
+            let der = block.contents();
+            match block.tag() {
+                "PUBLIC KEY" => found.push(Verifier::new(der)?),
+                "CERTIFICATE" => {
+                    let (_, certificate) = x509_parser::parse_x509_certificate(der).map_err(invalid_key)?;
+                    found.push(Verifier::new(certificate.public_key().raw)?);
                 }
-                SectionKind::PrivateKey => Verifier::of_private(&der)?,
-                _ => return Err(invalid_key(SUPPORTED)),
-            });
+                _ if trust::pem::is_private_key(&block) => {
+                    found.push(Verifier::of_private(&trust::to_pkcs8(der))?)
+                }
+                // Upstream takes a public key under any label, and skips blocks such as `EC PARAMETERS`.
+                _ => found.extend(Verifier::new(der).ok()),
+            }
         }
 
         if found.is_empty() { Err(invalid_key("no key found")) } else { Ok(found) }
@@ -163,6 +164,6 @@ impl Verifier {
     }
 
     pub(super) fn to_pem(&self) -> String {
-        pem::encode(&pem::Pem::new("PUBLIC KEY", self.info.clone()))
+        trust::pem::encode("PUBLIC KEY", &self.info)
     }
 }

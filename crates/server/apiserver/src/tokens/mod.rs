@@ -18,8 +18,6 @@ use offload::{Mutex, RwLock};
 use pki::jwt::JwtSigner;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
-use rustls_pki_types::PrivatePkcs8KeyDer;
-use rustls_pki_types::pem::PemObject;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
@@ -281,14 +279,14 @@ impl Tokens {
         Some(header.kid)
     }
 
-    /// With a private key from a PEM file, in PKCS #8 (`PRIVATE KEY`).
+    /// With the first private key of a PEM file.
     pub fn from_pem(pem: &str, issuer: &str, entropy: Entropy) -> Result<Tokens, TokenError> {
-        let key = PrivatePkcs8KeyDer::from_pem_slice(pem.as_bytes());
-        let key = key.map_err(|error| TokenError::Key(format!("no PRIVATE KEY (PKCS #8): {error}")))?;
-        Tokens::new(key.secret_pkcs8_der(), issuer, entropy)
+        let key =
+            trust::pem::private_key(pem.as_bytes()).map_err(|error| TokenError::Key(error.to_string()))?;
+        Tokens::new(key.secret_der(), issuer, entropy)
     }
 
-    /// Also accepts tokens signed with the keys in this PEM file: `PUBLIC KEY`, or private keys in PKCS #8.
+    /// Also accepts tokens signed with the keys in this PEM file: public keys, certificates or private keys.
     pub fn trust(&mut self, pem: &str) -> Result<(), TokenError> {
         for key in Verifier::all_from_pem(pem)? {
             if !self.other_issuer_keys.iter().any(|known| known.kid == key.kid) {

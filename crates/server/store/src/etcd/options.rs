@@ -6,8 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::auth::EtcdUser;
 use super::keyspace::REGISTRY;
@@ -96,7 +94,7 @@ impl EtcdTls {
         let invalid = |what: &str, error: &dyn fmt::Display| {
             StoreError::InvalidOptions(format!("etcd's {what}: {error}"))
         };
-        let authorities = parse_certificates(ca).map_err(|error| invalid("CA file", &error))?;
+        let authorities = trust::pem::certificates(ca);
         if authorities.is_empty() {
             return Err(invalid("CA file", &"it holds no certificate"));
         }
@@ -104,10 +102,8 @@ impl EtcdTls {
         let mut config = trust::client_config(roots).map_err(|error| invalid("TLS versions", &error))?;
 
         if let Some((certificate, key)) = own {
-            let chain = parse_certificates(certificate)
-                .map_err(|error| invalid("client certificate file", &error))?;
-            let key =
-                PrivateKeyDer::from_pem_slice(key).map_err(|error| invalid("client key file", &error))?;
+            let chain = trust::pem::certificates(certificate);
+            let key = trust::pem::private_key(key).map_err(|error| invalid("client key file", &error))?;
             config.client_auth_cert_resolver = trust::single_certificate(chain, key)
                 .map_err(|error| invalid("client certificate", &error))?;
         }
@@ -128,10 +124,6 @@ impl EtcdTls {
         config.resumption = rustls::client::Resumption::disabled();
         self
     }
-}
-
-fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, rustls::pki_types::pem::Error> {
-    CertificateDer::pem_slice_iter(pem).collect()
 }
 
 impl fmt::Debug for EtcdTls {

@@ -20,14 +20,14 @@ use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
+use http_client::ProxyUrl;
 pub use http_client::exempt_from_proxies;
 use instrumentation::Component;
 use kube::client::Body;
 use offload::Mutex;
 use offload::PathExt;
 use rustls::ClientConfig;
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -266,7 +266,7 @@ impl ConnectionPool {
 
     /// Connections with a client certificate and its key, in PEM.
     fn certified(endpoint: &Endpoint, certificate: &[u8], key: &[u8]) -> Result<Self, ConnectError> {
-        let key = PrivateKeyDer::from_pem_slice(key);
+        let key = trust::pem::private_key(key);
         let key = key.map_err(|error| ConnectError::Invalid("client-key", error.to_string()))?;
         let chain = parse_certificates("client-certificate", certificate)?;
 
@@ -289,8 +289,11 @@ impl ConnectionPool {
         let invalid =
             || ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned());
         let proxy = match (&endpoint.proxy_url, &endpoint.environment_proxy) {
-            (Some(url), _) => Some(Proxy::new(url, &tls).ok_or_else(invalid)?),
-            (None, Some(url)) => Proxy::from_environment(url, &tls),
+            (Some(url), _) => Some(Proxy::new(ProxyUrl::parse(url).map_err(|_| invalid())?, &tls)),
+            (None, Some(url)) => Some(
+                Proxy::from_environment(url, &tls)
+                    .map_err(|error| ConnectError::Invalid("proxy variable", error.to_string()))?,
+            ),
             (None, None) => None,
         };
 
@@ -369,11 +372,11 @@ fn parse_server_url(server: &str, scheme: &Scheme) -> Result<Uri, ConnectError> 
 }
 
 fn parse_certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if !found.is_empty() => Ok(found),
-        Ok(_) => Err(ConnectError::Invalid(field, "no PEM certificate found".to_owned())),
-        Err(error) => Err(ConnectError::Invalid(field, error.to_string())),
+    let found = trust::pem::certificates(pem);
+    if found.is_empty() {
+        return Err(ConnectError::Invalid(field, "no PEM certificate found".to_owned()));
     }
+    Ok(found)
 }
 
 fn tls_config(endpoint: &Endpoint) -> Result<ClientConfig, ConnectError> {

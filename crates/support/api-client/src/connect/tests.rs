@@ -61,7 +61,8 @@ impl Fixture {
             .expect("written");
         let clients =
             crate::clients::ClientAuthenticator::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
-        let key = PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
+        let key =
+            rustls_pki_types::PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
         let config = rustls::ServerConfig::builder_with_provider(trust::crypto_provider().into())
             .with_safe_default_protocol_versions()
             .expect("versions")

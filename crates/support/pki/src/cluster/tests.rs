@@ -153,6 +153,28 @@ async fn kubeconfigs() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn kubeconfigs_have_sec1_keys_and_stored_files_pkcs8() {
+    use base64::Engine as _;
+
+    let dir = tempfile::tempdir().expect("a directory");
+    let pki = load(dir.path(), &names(), 0).expect("created");
+    for client in Client::ALL {
+        let kubeconfig = pki.kubeconfig(client, "https://127.0.0.1:6443");
+        let (_, data) = kubeconfig.split_once("client-key-data: ").expect("a key");
+        let key = base64::engine::general_purpose::STANDARD.decode(data.trim()).expect("base64");
+        assert!(key.starts_with(b"-----BEGIN EC PRIVATE KEY-----\n"), "{client:?}");
+        assert_eq!(trust::pem::private_key(&key), Ok(pki.client(client).key()));
+    }
+    let user = crate::users::UserRequest::generate("ann", &[]).expect("a request");
+    assert!(user.key.starts_with("-----BEGIN EC PRIVATE KEY-----\n"));
+
+    for file in ["ca.pem", "admin.pem", "service-account.key"] {
+        let stored = fs::read_to_string(dir.path().join("server/tls").join(file)).expect(file);
+        assert!(stored.contains("-----BEGIN PRIVATE KEY-----\n"), "{file}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_existing_directory_gets_a_ca_file_without_the_key() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("server/tls/ca.crt");

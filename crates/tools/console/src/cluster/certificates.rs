@@ -4,8 +4,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use api_client::kubeconfig::{Endpoint, Verification};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, ServerName};
+use rustls_pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
@@ -43,8 +42,8 @@ fn expiry(certificate: &[u8]) -> Result<i64> {
 
 fn earliest_expiry(bundle: &[u8]) -> Result<i64> {
     let mut times = Vec::new();
-    for certificate in CertificateDer::pem_slice_iter(bundle) {
-        times.push(expiry(&certificate?)?);
+    for certificate in trust::pem::certificates(bundle) {
+        times.push(expiry(&certificate)?);
     }
     times.into_iter().min().context("not in the kubeconfig")
 }

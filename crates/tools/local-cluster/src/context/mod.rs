@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use transport::retry::Backoff;
 
 use self::document::{Document, LISTS};
-use crate::kubeconfig::{self, CA_FILE, CLIENT_FILE};
+use crate::kubeconfig::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::layout::Layout;
 use crate::{progress, user_namespace};
 
@@ -106,7 +106,7 @@ pub async fn add(layout: &Layout) -> Result<String> {
 
     let path = |name| layout.directory.join(name).to_string_lossy().into_owned();
     let cluster = json!({"server": kubeconfig::server_url(layout)?, "certificate-authority": path(CA_FILE)});
-    let user = json!({"client-certificate": path(CLIENT_FILE), "client-key": path(CLIENT_FILE)});
+    let user = json!({"client-certificate": path(CERTIFICATE_FILE), "client-key": path(KEY_FILE)});
     document.insert("clusters", json!({"name": entry_name, "cluster": cluster}));
     document.insert("users", json!({"name": entry_name, "user": user}));
     document.insert(

@@ -82,7 +82,8 @@ impl Machine {
 
     fn renew(&self, identity: &Identity, name: &str, group: &str, life: SignedDuration) {
         let pki = &self.cluster.pki;
-        let authority = KeyPair::from_pem(&pki.ca_key()).expect("a key");
+        let key = trust::pem::private_key(pki.ca_key().as_bytes()).expect("PEM");
+        let authority = KeyPair::try_from(&key).expect("a key");
         let issuer = Issuer::from_ca_cert_pem(pki.ca_certificate(), authority).expect("a CA");
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let mut params = CertificateParams::default();

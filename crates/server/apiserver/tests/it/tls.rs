@@ -366,8 +366,8 @@ async fn idle_streams_are_kept_alive() {
     let http2 = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[])].concat();
     let bookmarks = format!("{WATCH}&allowWatchBookmarks=true HTTP/1.1\r\nHost: localhost\r\n\r\n");
     let websocket = format!("{WATCH} HTTP/1.1\r\nHost: localhost\r\n{WEBSOCKET}\r\n\r\n");
-    let cases: [(Version, &[u8], &[u8], &[u8]); 3] = [
-        (Version::Http2, &http2, &frame(4, 1, 0, &[]), &frame(6, 0, 0, &[0; 8])[..9]),
+    let cases = [
+        (Version::Http2, &http2[..], &frame(4, 1, 0, &[])[..], &frame(6, 0, 0, &[0; 8])[..9]),
         (Version::Http1, bookmarks.as_bytes(), b"\r\n\r\n", b"BOOKMARK"),
         (Version::Http1, websocket.as_bytes(), b"\r\n\r\n", &[0x89, 0]),
     ];

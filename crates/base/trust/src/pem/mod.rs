@@ -30,6 +30,11 @@ pub fn blocks(text: &[u8]) -> impl Iterator<Item = Pem> {
     std::iter::from_fn(move || next_block(&mut lines))
 }
 
+/// Windows starts a file with a byte order mark, for which Go would skip the first block without a word.
+fn blocks_of_file(text: &[u8]) -> impl Iterator<Item = Pem> {
+    blocks(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text))
+}
+
 fn next_block(lines: &mut dyn Iterator<Item = &[u8]>) -> Option<Pem> {
     let mut begin = None;
     let mut body = Vec::new();
@@ -72,7 +77,7 @@ fn decode_block(label: &[u8], body: &[&[u8]]) -> Option<Pem> {
 
 /// The certificates of a chain or a bundle. As in a `CertPool`, a block with headers does not count.
 pub fn certificates(text: &[u8]) -> Vec<CertificateDer<'static>> {
-    blocks(text)
+    blocks_of_file(text)
         .filter(|block| block.tag() == "CERTIFICATE" && block.headers().iter().next().is_none())
         .map(|block| block.into_contents().into())
         .collect()
@@ -85,7 +90,7 @@ pub fn is_private_key(block: &Pem) -> bool {
 
 /// The first private key of a text, in PKCS #8.
 pub fn private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, KeyError> {
-    let block = blocks(text).find(is_private_key).ok_or(KeyError::Missing)?;
+    let block = blocks_of_file(text).find(is_private_key).ok_or(KeyError::Missing)?;
     if block.tag() == "ENCRYPTED PRIVATE KEY" || block.headers().get("DEK-Info").is_some() {
         return Err(KeyError::Encrypted);
     }

@@ -40,6 +40,13 @@ fn an_encrypted_key_is_told_from_a_missing_one() {
 }
 
 #[test]
+fn a_file_may_start_with_a_byte_order_mark() {
+    let saved = |label| format!("\u{feff}{}", encode(label, b"a"));
+    assert_eq!(certificates(saved("CERTIFICATE").as_bytes()).len(), 1);
+    assert!(private_key(saved("PRIVATE KEY").as_bytes()).is_ok());
+}
+
+#[test]
 fn malformed_blocks_are_skipped() {
     // `<` and `>` stand for the first and the last line of a block. `YQ==` is `a`, and `Yg==` is `b`.
     for (text, expected) in [

@@ -153,6 +153,11 @@ impl AuditFlags {
         }
     }
 
+    /// The file to which events are appended, unless that is standard output.
+    pub fn log_file(&self) -> Option<&Path> {
+        self.log.audit_log_path.as_deref().filter(|path| *path != Path::new("-"))
+    }
+
     /// Validates the flags and reads their files. `None` if nothing is audited. It writes nothing.
     pub fn config(&self) -> Result<Option<AuditConfig>> {
         let policy = match &self.audit_policy_file {
@@ -166,6 +171,9 @@ impl AuditFlags {
         self.check_is_complete()?;
         let Some(policy) = policy else { return Ok(None) };
 
+        for key in &policy.skipped_keys {
+            tracing::warn!("--audit-policy-file: {key:?} is ignored: unknown field");
+        }
         let is_strict = log.as_ref().is_some_and(|log| log.queue.mode == Mode::BlockingStrict)
             || webhook.as_ref().is_some_and(|webhook| webhook.queue.mode == Mode::BlockingStrict);
         if is_strict && policy.omit_stages.contains(&Stage::RequestReceived) {

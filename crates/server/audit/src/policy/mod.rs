@@ -3,6 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, bail};
 use api_machinery::decode::yaml;
 use api_machinery::field::{Errors, Path};
@@ -12,6 +14,12 @@ use serde::{Deserialize, Serialize};
 
 /// The version of policies and events.
 pub(crate) const API_VERSION: &str = "audit.k8s.io/v1";
+
+const POLICY_FIELDS: [&str; 6] =
+    ["apiVersion", "kind", "metadata", "rules", "omitStages", "omitManagedFields"];
+/// The fields that narrow a rule.
+const MATCHERS: [&str; 7] =
+    ["users", "userGroups", "verbs", "resources", "resourceNames", "namespaces", "nonResourceURLs"];
 
 /// How much of a request is recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -82,12 +90,13 @@ impl Selection {
 
 /// A valid `audit.k8s.io/v1` Policy.
 #[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase", deny_unknown_fields)]
+#[serde(default, rename_all = "camelCase")]
 pub struct Policy {
+    /// The unknown keys at the top of the file.
+    #[serde(skip)]
+    pub(crate) skipped_keys: Vec<String>,
     api_version: String,
     kind: String,
-    #[serde(rename = "metadata")]
-    _metadata: IgnoredAny,
     rules: Vec<Rule>,
     pub(crate) omit_stages: Vec<Stage>,
     omit_managed_fields: bool,
@@ -117,10 +126,11 @@ struct GroupResources {
 }
 
 impl Policy {
-    /// Reads YAML or JSON. Unlike upstream it rejects unknown fields, since a misspelled matcher makes its rule match more.
+    /// Reads YAML or JSON. Unlike upstream it rejects unknown fields in a rule, since a misspelled matcher makes it match more.
     pub fn parse(bytes: &[u8]) -> Result<Policy> {
         let text = yaml::text(bytes)?;
-        let policy: Policy = yaml::from_str(&text)?;
+        let mut policy: Policy = yaml::from_str(&text)?;
+        policy.skipped_keys = find_stray_keys(&text)?;
 
         let version = policy.api_version.as_str();
         let kind = policy.kind.as_str();
@@ -160,6 +170,20 @@ impl Policy {
             omitted_stages: omitted.fold(0, |bits, stage| bits | (1 << *stage as u8)),
         }
     }
+}
+
+/// The unknown keys at the top of a policy. A matcher there has lost its indentation, and its rule would match more.
+fn find_stray_keys(text: &str) -> Result<Vec<String>> {
+    let keys: BTreeMap<String, IgnoredAny> = yaml::from_str(text)?;
+    let mut stray = Vec::new();
+    for key in keys.into_keys().filter(|key| !POLICY_FIELDS.contains(&key.as_str())) {
+        if MATCHERS.contains(&key.as_str()) {
+            let line = yaml::line_of(text, &key).unwrap_or(1);
+            bail!("line {line}: {key}: belongs to a rule, which would match more without it; indent it");
+        }
+        stray.push(key);
+    }
+    Ok(stray)
 }
 
 /// An empty list matches everything.

@@ -95,3 +95,14 @@ fn errors_name_the_line_and_the_field() {
     let old = Policy::parse(b"apiVersion: audit.k8s.io/v1beta1\nkind: Policy\nrules: [{level: None}]");
     assert!(old.expect_err("a removed version").to_string().contains("expected apiVersion audit.k8s.io/v1"));
 }
+
+#[test]
+fn a_stray_key_at_the_top_is_skipped_unless_it_is_a_matcher() {
+    let policy =
+        parse("metadata:\ncreationTimestamp: null\nname: p\nrules: [{level: Request}]").expect("valid");
+    assert_eq!(policy.skipped_keys, ["creationTimestamp", "name"]);
+    assert_eq!(select(&policy, "/a").level, Level::Request);
+
+    let error = parse("rules:\n- level: None\nverbs: [watch]").expect_err("nothing would be audited");
+    assert!(error.starts_with("line 5: verbs: belongs to a rule"), "{error}");
+}

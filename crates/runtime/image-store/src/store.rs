@@ -64,6 +64,9 @@ impl Store {
                 .map_err(Error::Configuration)?,
             None => Registries::default(),
         };
+        for skipped in &registries.skipped {
+            tracing::warn!("skipping a key of registries.yaml: {}", skipped.message);
+        }
 
         let catalog = Arc::new(Catalog::load(Layout::open(root, Store::uses_user_xattrs())?)?);
         Ok(Store {

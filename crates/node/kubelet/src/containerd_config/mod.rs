@@ -30,6 +30,8 @@ pub struct ContainerdAdditions {
     pub(crate) rewrites: Rewrites,
     /// In the order in which they override each other.
     drop_ins: Vec<DropInSetting>,
+    /// About the keys of `registries.yaml` that have no effect.
+    warnings: Vec<String>,
 }
 
 /// Shows no values, because they include passwords.
@@ -49,6 +51,16 @@ impl ContainerdAdditions {
         let mut additions = Self { drop_ins: drop_ins::read(data_dir)?, ..Self::default() };
         if let Some(path) = registries {
             let registries = Registries::read(path).with_context(|| path.display().to_string())?;
+            for skipped in &registries.skipped {
+                let problem = format!("{}: {}", path.display(), skipped.message);
+                if mirrors_only && skipped.may_be_mirror {
+                    bail!(
+                        "{problem}; without this key, pulls could bypass --disable-default-registry-endpoint"
+                    );
+                }
+                additions.warnings.push(format!("skipping a key of {problem}"));
+            }
+
             additions.hosts = hosts::render(&registries, mirrors_only);
             additions.credentials = hosts::credential_settings(&registries);
             let rules = registries.mirrors.into_iter().map(|(host, mirror)| (host.0, mirror.rewrite));
@@ -92,7 +104,7 @@ impl ContainerdAdditions {
 
     /// Has the containerd executable `program` decode the drop-ins. Returns warnings about settings without effect.
     pub async fn verify(&self, program: &Path) -> Result<Vec<String>> {
-        drop_ins::verify(&self.drop_ins, program).await
+        Ok([self.warnings.clone(), drop_ins::verify(&self.drop_ins, program).await?].concat())
     }
 
     /// The text of each `hosts.toml`, by the name of its directory.

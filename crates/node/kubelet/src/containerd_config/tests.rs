@@ -70,23 +70,46 @@ fn credentials_stay_text_and_go_to_the_host_that_is_contacted() {
 }
 
 #[test]
+fn what_k3s_skips_is_skipped_with_a_warning_unless_only_mirrors_may_be_used() {
+    for (file, expected) in [
+        ("mirror: {}", "line 1: mirror: unknown field"),
+        ("mirrors:\n  a:\n    endpoints: [b]", "line 3: mirrors.a.endpoints: unknown field"),
+        ("mirrors:\n  a:\n    rewrite: {b: c}", "line 3: mirrors.a.rewrite: it applies only"),
+        ("mirrors:\n  ../a: {endpoint: [b]}", "line 2: mirrors.../a: it matches no registry"),
+        ("mirrors:\n  '*.gcr.io': {endpoint: [b]}", "it matches no registry"),
+        ("configs:\n  https://a: {auth: {username: u, password: hunter2}}", "it matches no registry"),
+        ("configs:\n  '*':\n    auth: {identity_token: hunter2}", "line 3: configs.*.auth: credentials need"),
+        ("configs:\n  a:\n    auth: {password:hunter2}", "configs.a.auth.(hidden): unknown field"),
+    ] {
+        let additions = read(file, &[], false).expect(file);
+        let [warning] = &additions.warnings[..] else { panic!("{file}: {:?}", additions.warnings) };
+        assert!(warning.contains(expected) && !warning.contains("hunter2"), "{warning}");
+        assert!(
+            additions.credentials.is_empty() && !format!("{:?}", additions.hosts).contains("//b"),
+            "{file}"
+        );
+
+        assert_eq!(read(file, &[], true).is_err(), file.starts_with("mirror"), "{file}");
+    }
+}
+
+#[test]
+fn a_user_name_goes_before_other_credentials() {
+    let additions = read("configs: {a: {auth: {username: u, password: p, auth: eDp5}}}", &[], false);
+    let text = additions.expect("valid").merge(BASE.to_owned(), Path::new("/h"));
+    assert!(text.ends_with("auth]\npassword = \"p\"\nusername = \"u\"\n"), "{text}");
+}
+
+#[test]
 fn invalid_registries_are_refused_with_line_and_field() {
     let cases = [
-        ("mirror: {}", "line 1: unknown field `mirror`"),
-        ("mirrors:\n  a:\n    endpoints: [b]", "line 3: a: unknown field `endpoints`"),
-        ("mirrors:\n  a:\n    rewrite: {b: c}", "line 3: mirrors.\"a\".rewrite: applies only to the mirrors"),
         ("mirrors:\n  a:\n    rewrite: {'(': c}", "line 3: rewrite: \"(\" is not a valid regular expression"),
-        ("mirrors:\n  ../a: {}", "line 2: mirrors: invalid registry \"../a\""),
+        ("mirrors:\n  ..: {}", "line 2: mirrors: invalid registry \"..\""),
         ("mirrors:\n  a:\n    endpoint: ['ftp://b']", "line 3: endpoint: invalid URL"),
         ("mirrors:\n  a:\n    endpoint: ['https://u:hunter2@b']", "must not contain credentials"),
-        ("configs:\n  a/b: {}", "without a scheme or path"),
         ("configs:\n  a:\n    auth: u:hunter2", "line 3: auth: invalid type, expected a map"),
         ("configs:\n  a:\n    auth: {password: hunter2}", "line 3: auth: username and password must"),
         ("configs:\n  a:\n    auth: {auth: hunter2}", "in base64"),
-        (
-            "configs:\n  '*':\n    auth: {identity_token: hunter2}",
-            "line 3: configs.\"*\".auth: not supported",
-        ),
         ("configs:\n  a:\n    tls: {cert_file: ca.pem}", "cert_file and key_file must"),
         (
             "configs:\n  a:\n    tls:\n      ca_file: none",
@@ -166,8 +189,6 @@ fn entries_that_would_be_dropped_are_refused() {
     };
 
     for (text, expected) in [
-        ("mirrors: {'*.example': {endpoint: [m]}}", "\"*.example\" matches no registry"),
-        ("configs: {'https://a': {tls: {insecure_skip_verify: true}}}", "\"https://a\" matches no registry"),
         ("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [b]}}", "the same registry"),
         (
             "configs: {docker.io: {auth: {username: u, password: p}}, registry-1.docker.io: {}}",

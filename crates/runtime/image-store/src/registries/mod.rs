@@ -3,18 +3,20 @@
 
 mod input;
 mod rewrites;
+mod skipped;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use api_machinery::decode::yaml;
+use api_machinery::decode::{DecodeError, yaml};
 use base64::Engine as _;
 use serde::de::Error as _;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::input::read_text;
 pub use self::rewrites::Rule;
+pub use self::skipped::Skipped;
 
 /// The key for all registries that have no entry of their own.
 pub const WILDCARD: &str = "*";
@@ -30,10 +32,12 @@ pub struct Registries {
     pub mirrors: BTreeMap<Host, Mirror>,
     /// By the host that is contacted.
     pub configs: BTreeMap<Host, HostConfig>,
+    /// What has no effect, here as in k3s.
+    pub skipped: Vec<Skipped>,
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 struct File {
     mirrors: BTreeMap<Key, Mirror>,
     configs: BTreeMap<Key, HostConfig>,
@@ -43,7 +47,8 @@ struct File {
 #[derive(PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 struct Key {
-    host: Host,
+    /// `None` for a pattern or a URL. k3s compares those with hosts as they are, so it never uses their entries.
+    host: Option<Host>,
     text: String,
 }
 
@@ -51,15 +56,14 @@ impl TryFrom<String> for Key {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> Result<Self> {
-        // k3s accepts a pattern or a URL, and compares it with hosts as it is, so its mirrors and credentials are never used.
-        let is_pattern = text != WILDCARD && text.contains('*');
-        if (is_pattern || text.contains("://")) && !text.contains('@') {
-            bail!(
-                "{text:?} matches no registry: a key must be HOST, HOST:PORT or \"*\", without a scheme or pattern"
-            );
-        }
-        Ok(Key { host: Host::try_from(text.clone())?, text })
+        let host = if matches_no_host(&text) { None } else { Some(Host::try_from(text.clone())?) };
+        Ok(Key { host, text })
     }
+}
+
+/// A name with credentials is left to [`Host`], which refuses it without quoting it.
+fn matches_no_host(key: &str) -> bool {
+    key != WILDCARD && key.contains(['*', '/']) && !key.contains('@')
 }
 
 impl TryFrom<File> for Registries {
@@ -69,6 +73,7 @@ impl TryFrom<File> for Registries {
         Ok(Self {
             mirrors: entries_of_hosts("mirrors", file.mirrors)?,
             configs: entries_of_hosts("configs", file.configs)?,
+            skipped: Vec::new(),
         })
     }
 }
@@ -77,6 +82,7 @@ impl TryFrom<File> for Registries {
 fn entries_of_hosts<T: PartialEq>(section: &str, entries: BTreeMap<Key, T>) -> Result<BTreeMap<Host, T>> {
     let mut hosts = BTreeMap::new();
     for (Key { host, text }, entry) in entries {
+        let Some(host) = host else { continue };
         ensure!(
             hosts.get(&host).is_none_or(|earlier| *earlier == entry),
             "{section}.{text:?} differs from another entry for {}, which is the same registry; write one entry",
@@ -88,7 +94,7 @@ fn entries_of_hosts<T: PartialEq>(section: &str, entries: BTreeMap<Key, T>) -> R
 }
 
 /// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 #[serde(try_from = "String")]
 pub struct Host(pub String);
 
@@ -166,7 +172,7 @@ impl Host {
 
 /// The mirrors of one registry.
 #[derive(Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[serde(default)]
 pub struct Mirror {
     /// Tried in order, before the registry itself.
     pub endpoint: Vec<Endpoint>,
@@ -218,8 +224,8 @@ impl TryFrom<String> for Endpoint {
 }
 
 /// How to contact one host.
-#[derive(Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
 pub struct HostConfig {
     /// Credentials for all pods of the node.
     #[serde(deserialize_with = "valid_auth")]
@@ -230,8 +236,8 @@ pub struct HostConfig {
 }
 
 /// One kind of credentials. Empty fields are unset.
-#[derive(Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
 pub struct Auth {
     /// Set together with `password`.
     pub username: String,
@@ -248,10 +254,14 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
     let mut auth = Auth::deserialize(input)?;
     auth.auth.retain(|letter| !letter.is_ascii_whitespace());
 
-    let methods = [&auth.username, &auth.auth, &auth.identity_token];
-    if methods.iter().filter(|value| !value.is_empty()).count() > 1 {
-        return Err(D::Error::custom("only one of username, auth and identity_token may be set"));
+    // As in containerd's `ParseAuth`, a user name goes before a token, and that before `auth`.
+    if !auth.username.is_empty() {
+        auth.identity_token.clear();
     }
+    if !auth.username.is_empty() || !auth.identity_token.is_empty() {
+        auth.auth.clear();
+    }
+
     if auth.username.is_empty() != auth.password.is_empty() {
         return Err(D::Error::custom("username and password must be set together"));
     }
@@ -264,8 +274,8 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
 }
 
 /// An empty path is unset.
-#[derive(Default, PartialEq, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Default, PartialEq, Deserialize, Serialize)]
+#[serde(default)]
 pub struct Tls {
     /// CAs to trust besides the system's.
     pub ca_file: PathBuf,
@@ -312,28 +322,19 @@ impl Registries {
     /// Reads and validates the file, and the certificates that it names. Relative paths start at its directory.
     pub fn read(path: &Path) -> Result<Self> {
         let text = read_text(path)?;
-        let mut registries: Self =
-            yaml::from_str(&text).map_err(|error| anyhow!(without_value(&error.to_string())))?;
+        let invalid = |error: DecodeError| anyhow!(without_value(&error.to_string()));
+        let mut registries: Self = yaml::from_str(&text).map_err(invalid)?;
+        registries.skipped = skipped::find(&text, &yaml::from_str(&text).map_err(invalid)?);
         let path = std::path::absolute(path)?;
         let directory = path.parent().unwrap_or(&path);
 
-        for (host, mirror) in &registries.mirrors {
-            // As in k3s, the registry itself is asked for the original name.
-            ensure!(
-                mirror.rewrite.is_empty() || !mirror.endpoint.is_empty(),
-                "line {}: mirrors.{:?}.rewrite: applies only to the mirrors in `endpoint`, and there are none",
-                line_of(&text, &["mirrors", &host.0, "rewrite"]),
-                host.0
-            );
+        for mirror in registries.mirrors.values_mut().filter(|mirror| mirror.endpoint.is_empty()) {
+            mirror.rewrite.clear();
         }
 
         for (host, config) in &mut registries.configs {
-            if host.0 == WILDCARD && config.auth.is_some() {
-                bail!(
-                    "line {}: configs.\"*\".auth: not supported: containerd needs the name of each host that gets \
-                     credentials",
-                    line_of(&text, &["configs", WILDCARD, "auth"])
-                );
+            if host.0 == WILDCARD {
+                config.auth = None;
             }
 
             let Some(tls) = &mut config.tls else { continue };
@@ -357,9 +358,13 @@ impl Registries {
 }
 
 fn check_pem(path: &Path, label: &str) -> Result<()> {
-    let blocks = pem::parse_many(read_text(path)?).map_err(|_| anyhow!("invalid PEM"))?;
-    let is_usable = |block: &pem::Pem| block.tag().ends_with(label) && !block.tag().starts_with("ENCRYPTED");
-    ensure!(blocks.iter().any(is_usable), "the file has no unencrypted {label} in PEM format");
+    let text = read_text(path)?;
+    let is_usable =
+        |block: trust::pem::Pem| block.tag().ends_with(label) && !block.tag().starts_with("ENCRYPTED");
+    ensure!(
+        trust::pem::blocks(text.as_bytes()).any(is_usable),
+        "the file has no unencrypted {label} in PEM format"
+    );
     Ok(())
 }
 

@@ -9,6 +9,33 @@ use crate::spelling;
 use crate::table::{CONFIG, FieldEntry, Support, is_zero};
 use crate::walk::{FieldPath, Finding, walk};
 
+/// The kinds in which upstream skips an unknown field with a warning. It decodes the others strictly.
+const LENIENT_KINDS: [&str; 2] = ["KubeletConfiguration", "KubeProxyConfiguration"];
+
+/// The fields of those kinds that restrict access or confine pods. The last two are newer than the table.
+const PROTECTIONS: [&str; 20] = [
+    "address",
+    "authentication",
+    "authorization",
+    "enableDebuggingHandlers",
+    "enableServer",
+    "enableSystemLogHandler",
+    "healthzBindAddress",
+    "imagePullCredentialsVerificationPolicy",
+    "localhostNodePorts",
+    "metricsBindAddress",
+    "nodePortAddresses",
+    "podPidsLimit",
+    "protectKernelDefaults",
+    "seccompDefault",
+    "tlsCertFile",
+    "tlsCipherSuites",
+    "tlsMinVersion",
+    "tlsPrivateKeyFile",
+    "defaultPodSysctls",
+    "tlsCurvePreferences",
+];
+
 /// Why a configuration file is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
@@ -35,7 +62,8 @@ pub fn check_with_lines(
         return Err(ConfigError::UnknownKind(kind.to_owned()));
     }
 
-    let mut report = Report { line_of, warnings: Vec::new(), errors: Vec::new() };
+    let is_lenient = LENIENT_KINDS.contains(&kind);
+    let mut report = Report { line_of, is_lenient, warnings: Vec::new(), errors: Vec::new() };
     walk(&CONFIG, kind, &FieldPath::Root(""), document, &mut |path, value, finding| {
         if let Some(gates) = value.as_object()
             && path.to_string() == "featureGates"
@@ -63,9 +91,19 @@ fn find_intended_field(
     spelling::find_intended(name, &Vec::from_iter(known.keys().copied()))
 }
 
+/// Whether an unknown field may be a protection that is misspelled or misplaced.
+fn may_be_protection(path: &FieldPath<'_>) -> bool {
+    let FieldPath::Field(parent, name) = path else { return false };
+    let section = parent.to_string();
+    section.starts_with("authentication")
+        || section.starts_with("authorization")
+        || spelling::find_intended(name, &PROTECTIONS).is_some()
+}
+
 /// The messages about one file.
 struct Report<'a> {
     line_of: &'a dyn Fn(&str) -> Option<usize>,
+    is_lenient: bool,
     warnings: Vec<String>,
     errors: Vec<String>,
 }
@@ -87,11 +125,7 @@ impl Report<'_> {
     fn add_finding(&mut self, path: &FieldPath<'_>, value: &Value, finding: Finding<'_>) {
         let (support, problem) = match finding {
             Finding::Unsupported(entry) => (entry.support, format!("not supported: {}", entry.explanation)),
-            // `false` and 0 are settings too, so a misspelled field is refused whatever its value.
-            Finding::Unknown(siblings) => match find_intended_field(path, siblings) {
-                Some(name) => (Support::Refused, format!("unknown field; did you mean {name}?")),
-                None => (Support::WarnedIfZero, "unknown field".to_owned()),
-            },
+            Finding::Unknown(siblings) => self.classify_unknown(path, siblings),
             Finding::NotAnObject => (Support::Refused, "must be an object".to_owned()),
         };
 
@@ -105,6 +139,23 @@ impl Report<'_> {
             }
         } else {
             self.warn_ignored(path, &problem);
+        }
+    }
+
+    fn classify_unknown(
+        &self,
+        path: &FieldPath<'_>,
+        siblings: &BTreeMap<&'static str, FieldEntry>,
+    ) -> (Support, String) {
+        // `false` and 0 are settings too, so a misspelled field is refused whatever its value.
+        let (support, problem) = match find_intended_field(path, siblings) {
+            Some(name) => (Support::Refused, format!("unknown field; did you mean {name}?")),
+            None => (Support::WarnedIfZero, "unknown field".to_owned()),
+        };
+        if self.is_lenient && !may_be_protection(path) {
+            (Support::Warned, problem)
+        } else {
+            (support, problem)
         }
     }
 

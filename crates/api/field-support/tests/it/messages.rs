@@ -64,7 +64,17 @@ fn zero_values_that_mean_something_upstream_are_reported() {
 }
 
 #[test]
-fn a_misspelled_field_is_refused_whatever_its_value() {
+fn the_kubelet_and_kube_proxy_skip_an_unknown_field_and_the_scheduler_does_not() {
+    let warnings = config::check("KubeletConfiguration", &json!({"maxPod": 200})).expect("as upstream");
+    assert_eq!(warnings, ["maxPod is ignored: unknown field; did you mean maxPods?"]);
+
+    let removed = json!({"udpIdleTimeout": "250ms"});
+    assert_eq!(config::check("KubeProxyConfiguration", &removed).expect("as upstream").len(), 1);
+    config::check("KubeSchedulerConfiguration", &removed).expect_err("as upstream");
+}
+
+#[test]
+fn a_misspelled_protection_is_refused_whatever_its_value() {
     let error = config::check("KubeletConfiguration", &json!({"enableDebugingHandlers": false}))
         .expect_err("refused");
     assert_eq!(
@@ -77,15 +87,15 @@ fn a_misspelled_field_is_refused_whatever_its_value() {
 fn unsupported_security_settings_are_refused_together() {
     let document = json!({
         "authentication": {"webhook": {"enabled": false}, "anonymous": true},
-        "readOnlyPort": 10255, "authorization": {"mode": "AlwaysAllow"}, "imagePullCredentialsVerificationPolicy": "AlwaysVerify",
+        "tlsCurvePreferences": [29], "authorization": {"kind": "Webhook"}, "imagePullCredentialsVerificationPolicy": "AlwaysVerify",
         "staticPodURLHeader": {"Authorization": ["hunter2"]},
     });
     let error = config::check("KubeletConfiguration", &document).expect_err("refused").to_string();
     for path in [
         "webhook.enabled",
         "anonymous",
-        "readOnlyPort",
-        "authorization.mode",
+        "tlsCurvePreferences",
+        "authorization.kind",
         "imagePullCredentialsVerificationPolicy",
     ] {
         assert!(error.contains(&format!("{path}: ")), "{path}: {error}");

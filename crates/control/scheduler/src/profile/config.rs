@@ -17,6 +17,8 @@ use small_code::CollectBTree;
 use super::{FILTERS, NAME, Plugin, Profile, Profiles, SCORES, Strategy, Weighted, bit};
 use crate::constraints::Spread;
 
+const DEVICE_ARGS: [&str; 3] = ["apiVersion", "kind", "filterTimeout"];
+
 /// An invalid or unsupported configuration field.
 #[derive(Debug, thiserror::Error)]
 #[error("{field}: {problem}")]
@@ -58,7 +60,26 @@ struct Plugins {
     post_filter: PluginSet,
     pre_score: PluginSet,
     score: PluginSet,
+    /// The other points, which upstream's `--write-config-to` writes without plugins.
+    #[serde(rename = "preEnqueue")]
+    _pre_enqueue: NoPlugins,
+    #[serde(rename = "queueSort")]
+    _queue_sort: NoPlugins,
+    #[serde(rename = "reserve")]
+    _reserve: NoPlugins,
+    #[serde(rename = "permit")]
+    _permit: NoPlugins,
+    #[serde(rename = "preBind")]
+    _pre_bind: NoPlugins,
+    #[serde(rename = "bind")]
+    _bind: NoPlugins,
+    #[serde(rename = "postBind")]
+    _post_bind: NoPlugins,
 }
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NoPlugins {}
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -407,6 +428,10 @@ impl PluginConfig {
             }
             Plugin::DefaultPreemption => apply_preemption_args(self.args()?, profile),
             Plugin::VolumeBinding => apply_volume_binding_args(self.args()?, profile),
+            // The field table warns of its one argument, which has no effect.
+            Plugin::DynamicResources if self.args.keys().all(|key| DEVICE_ARGS.contains(&key.as_str())) => {
+                Ok(())
+            }
             plugin => Err(invalid_field("", format_args!("{plugin:?} takes no arguments in this scheduler"))),
         }
     }

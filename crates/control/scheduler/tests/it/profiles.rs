@@ -193,7 +193,7 @@ fn errors_name_their_field() {
     let one = |profile: Value| json!([profile]);
     let cases = [
         (one(json!({"plugins": {"score": {"enabled": [{"name": "Mine"}]}}})), "unknown variant `Mine`"),
-        (one(json!({"plugins": {"queueSort": {}}})), "unknown field `queueSort`"),
+        (one(json!({"plugins": {"queueSort": {"disabled": [{"name": "*"}]}}})), "unknown field `disabled`"),
         (
             one(json!({"plugins": {"score": {"enabled": [{"name": "NodePorts"}]}}})),
             "profiles[0].plugins.score.enabled: NodePorts does not implement this extension point",

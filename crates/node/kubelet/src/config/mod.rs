@@ -172,6 +172,8 @@ pub struct Config {
     pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
     /// A cloud controller manager initializes the node and sets its addresses. Until then the node is tainted.
     pub external_cloud: bool,
+    /// An agent's `clientCAFile`, which its server trusts besides the cluster's CA.
+    pub further_client_ca: Option<PathBuf>,
     /// `providerID`; by default the cloud controller manager finds it.
     pub provider_id: Option<String>,
     /// Eviction thresholds.
@@ -260,6 +262,7 @@ impl Config {
             validate_pod: |_| Ok(()),
             network_gate: None,
             external_cloud: false,
+            further_client_ca: None,
             provider_id: None,
             pressure: EvictionSettings::default(),
             images: ImageSettings::default(),

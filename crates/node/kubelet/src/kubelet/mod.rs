@@ -107,7 +107,7 @@ pub async fn run_with_volume_sessions(
 
     let bound = match &config.server {
         Some((address, tls)) if config.endpoints.server => {
-            Some(server::bind(*address, tls, &config.tls).await?)
+            Some(server::bind(*address, tls, config.further_client_ca.clone(), &config.tls).await?)
         }
         _ => None,
     };
@@ -142,17 +142,18 @@ pub async fn run_with_volume_sessions(
 }
 
 fn create_directories(config: &Config, paths: &Paths) -> Result<(), Error> {
-    let mut directories =
-        vec![(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)];
-    // `staticPodPath` may also name a single manifest.
-    if let Some(manifests) = &config.static_pod_path
-        && !manifests.is_present()
+    for (directory, mode) in
+        [(paths.pods_dir(), 0o750), (paths.logs_dir(), 0o750), (paths.images_dir(), 0o755)]
     {
-        directories.push((manifests.clone(), 0o755));
+        host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
     }
 
-    for (directory, mode) in directories {
-        host::files::create_dir_if_missing(&directory, mode).map_err(Error::file(&directory))?;
+    // `staticPodPath` may also name a single manifest. As upstream, a node needs none: the path is polled until it appears.
+    if let Some(manifests) = &config.static_pod_path
+        && !manifests.is_present()
+        && let Err(error) = host::files::create_dir_if_missing(manifests, 0o755)
+    {
+        tracing::warn!(directory = %manifests.display(), %error, "failed to create the static pod directory");
     }
     Ok(())
 }
@@ -660,5 +661,19 @@ impl Kubelet {
             }
             backoff.wait().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_starts_although_its_static_pod_directory_cannot_be_created() {
+        let data = tempfile::tempdir().expect("a directory");
+        let config =
+            Config { static_pod_path: Some("/proc/manifests".into()), ..Config::new("node-1", data.path()) };
+
+        create_directories(&config, &config.paths()).expect("it is not needed");
     }
 }

@@ -1,14 +1,28 @@
 //! `--kubelet-arg`: flags and configuration files for the kubelet inside `skiff agent`.
 
 use std::net::IpAddr;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use api_client::clients::ClientAuthenticator;
+use api_client::options::read_text;
 use api_machinery::quantity::Quantity;
 use clap::Args;
 
 use super::config_file::KubeletConfiguration;
 use super::shared::{PROGRAM, SharedFlags};
 use super::values::parse_socket;
+
+/// Where k3s and kubeadm keep their cluster's CA and the kubelet's certificate. Such a path stands for the agent's own file: what
+/// is left there after a move belongs to the old cluster, whose users must not keep their access.
+const CLUSTER_FILES: [&str; 6] = [
+    "agent/client-ca.crt",
+    "server/tls/client-ca.crt",
+    "agent/serving-kubelet.crt",
+    "agent/serving-kubelet.key",
+    "kubernetes/pki/ca.crt",
+    "kubernetes/ssl/ca.crt",
+];
 
 /// The kubelet's arguments in `skiff server` and `skiff agent`.
 #[derive(Args, Clone, Debug, Default)]
@@ -38,6 +52,8 @@ struct AgentKubeletFlags {
     /// Only what pods are told, such as the address of NodeLocal DNSCache. The agent still serves its own `--cluster-dns`.
     #[arg(long, value_delimiter = ',')]
     cluster_dns: Option<Vec<IpAddr>>,
+    #[arg(long)]
+    client_ca_file: Option<PathBuf>,
 }
 
 impl KubeletArgs {
@@ -59,13 +75,37 @@ impl KubeletArgs {
         file.is_in_agent = true;
         file.address = flags.address.or(file.address);
         file.cluster_dns = flags.cluster_dns.or(file.cluster_dns);
+        let x509 = &mut file.authentication.x509;
+        x509.client_ca_file = flags.client_ca_file.or(x509.client_ca_file.take());
 
         file.apply_to_agent(config)?;
         flags.shared.apply(&file, config)
     }
 }
 
+/// The path of a field, unless it stands for a file that the agent has from its server.
+fn users_own_file<'a>(field: &str, path: Option<&'a Path>) -> Option<&'a Path> {
+    let path = path?;
+    if CLUSTER_FILES.iter().any(|known| path.ends_with(known)) {
+        tracing::warn!("--kubelet-arg: {field}: using this cluster's file in place of {}", path.display());
+        return None;
+    }
+    Some(path)
+}
+
 impl KubeletConfiguration {
+    fn further_client_ca(&self) -> Result<Option<PathBuf>> {
+        const FIELD: &str = "authentication.x509.clientCAFile";
+        let Some(path) = users_own_file(FIELD, self.authentication.x509.client_ca_file.as_deref()) else {
+            return Ok(None);
+        };
+
+        let bundle = read_text(FIELD, path)?;
+        ClientAuthenticator::new(Some(bundle.as_bytes()), None)
+            .with_context(|| format!("{FIELD}: {}", path.display()))?;
+        Ok(Some(path.to_owned()))
+    }
+
     /// Applies the file to an agent's kubelet. A field that the agent sets itself is refused unless it has the agent's value.
     fn apply_to_agent(&self, config: &mut crate::Config) -> Result<()> {
         fn differs<T: PartialEq>(field: &Option<T>, own: &T) -> bool {
@@ -75,6 +115,8 @@ impl KubeletConfiguration {
 
         let endpoint = self.container_runtime_endpoint.as_deref().map(parse_socket).transpose()?;
         let address = self.address.filter(|address| !address.is_unspecified());
+        let certificate = users_own_file("tlsCertFile", self.tls_cert_file.as_deref());
+        let key = users_own_file("tlsPrivateKeyFile", self.tls_private_key_file.as_deref());
         // Each field, whether it conflicts, and the remedy.
         let owned = [
             ("address", address.is_some_and(|ip| config.node_ips.first() != Some(&ip)), "use --node-ip"),
@@ -86,14 +128,8 @@ impl KubeletConfiguration {
                 "use --container-runtime-endpoint",
             ),
             ("cgroupRoot", differs(&self.cgroup_root, &config.cgroup_root), "use --cgroup-root"),
-            ("tlsCertFile", self.tls_cert_file.is_some(), CERTIFICATES),
-            ("tlsPrivateKeyFile", self.tls_private_key_file.is_some(), CERTIFICATES),
-            ("rotateCertificates", differs(&self.rotate_certificates, &true), CERTIFICATES),
-            (
-                "authentication.x509.clientCAFile",
-                self.authentication.x509.client_ca_file.is_some(),
-                CERTIFICATES,
-            ),
+            ("tlsCertFile", certificate.is_some(), CERTIFICATES),
+            ("tlsPrivateKeyFile", key.is_some(), CERTIFICATES),
         ];
         let mut conflicts = Vec::new();
         for (field, _, remedy) in owned.into_iter().filter(|(_, conflicts, _)| *conflicts) {
@@ -101,6 +137,9 @@ impl KubeletConfiguration {
         }
         ensure!(conflicts.is_empty(), "{}", conflicts.join("\n"));
 
+        if self.rotate_certificates == Some(false) {
+            tracing::warn!("--kubelet-arg: rotateCertificates has no effect: {CERTIFICATES}");
+        }
         if self.pod_cidr.is_some() {
             tracing::warn!(
                 "--kubelet-arg: podCIDR has no effect: the node gets its range from --cluster-cidr"
@@ -114,6 +153,7 @@ impl KubeletConfiguration {
 
         // Upstream listens on all addresses, unless it is given one.
         config.local_listeners.server = address.is_none();
+        config.further_client_ca = self.further_client_ca()?;
         config.provider_id = self.provider_id.clone();
         self.apply(config)
     }
@@ -144,6 +184,21 @@ mod tests {
             error.to_string(),
             "clusterDomain: only supported by a standalone kubelet: use --cluster-domain"
         );
+    }
+
+    #[test]
+    fn a_client_ca_is_added_unless_it_is_that_of_another_distributions_cluster() {
+        let further_ca = |path: &str| {
+            let mut config = crate::Config::new("n", "/d");
+            let args =
+                KubeletArgs { kubelet_arg: vec![format!("client-ca-file={path}")], ..Default::default() };
+            args.apply(&mut config).map(|()| config.further_client_ca)
+        };
+
+        assert_eq!(further_ca("/var/lib/rancher/k3s/agent/client-ca.crt").expect("the cluster's"), None);
+        assert_eq!(further_ca("/etc/kubernetes/pki/ca.crt").expect("the cluster's"), None);
+        further_ca("/no/such/ca.crt").expect_err("missing");
+        further_ca("/dev/null").expect_err("no certificate");
     }
 
     #[test]

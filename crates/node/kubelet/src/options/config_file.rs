@@ -348,11 +348,8 @@ mod tests {
             ("containerLogMaxFiles: 1", "containerLogMaxFiles"),
             ("containerLogMaxSize: big", "containerLogMaxSize"),
             ("cgroupDriver: openrc", "cgroupDriver"),
-            ("authentication: {anonymous: {enabled: true}}", "anonymous"),
             ("authentication: {webhook: {enabled: false}}", "authentication.webhook.enabled"),
             ("authentication: {webhook: {cacheTTL: 1m}}", "authentication.webhook.cacheTTL"),
-            ("authorization: {mode: AlwaysAllow}", "authorization.mode"),
-            ("readOnlyPort: 10255", "readOnlyPort"),
             ("maxParallelImagePulls: 0", "maxParallelImagePulls: must be a positive number"),
             (
                 "serializeImagePulls: true\nmaxParallelImagePulls: 2",

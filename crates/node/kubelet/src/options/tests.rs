@@ -115,12 +115,12 @@ fn reserved_cpus_replace_the_cpu_reservations() {
 fn errors_name_the_flag_or_the_file_line_and_field() {
     let files = [
         ("d/a.conf", "maxPods: 1\noomScoreAdj: 2000"),
-        ("k", "maxPods: 1\nreadOnlyPort: 1"),
+        ("k", "maxPods: 1\nrunOnce: true"),
         ("c", "cgroupRoot: /x"),
     ];
     for (args, expected) in [
         ("config-dir=DIR/d", &["a.conf", "line 4", "oomScoreAdj", "between -1000 and 1000"][..]),
-        ("config=DIR/k", &["/k: ", "line 4", "readOnlyPort: not supported"]),
+        ("config=DIR/k", &["/k: ", "line 4", "runOnce: not supported"]),
         ("config=DIR/c", &["cgroupRoot", "use --cgroup-root"]),
         ("config-dir=DIR/missing", &["--config-dir: cannot read"]),
         ("runtime-request-timeout=soon", &["--kubelet-arg: --runtime-request-timeout: \"soon\""]),

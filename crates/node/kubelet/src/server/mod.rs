@@ -144,22 +144,36 @@ pub(crate) struct BoundServer {
 pub(crate) async fn bind(
     address: SocketAddr,
     tls: &ServerTls,
+    further_client_ca: Option<PathBuf>,
     options: &TlsOptions,
 ) -> Result<BoundServer, ServerError> {
-    let acceptor = reloading_acceptor(tls.clone(), options.clone()).map_err(ServerError::Tls)?;
+    let acceptor =
+        reloading_acceptor(tls.clone(), further_client_ca, options.clone()).map_err(ServerError::Tls)?;
     let listener = transport::reservation::bind(address)
         .await
         .map_err(|source| ServerError::Listen { address, source })?;
     Ok(BoundServer { listener, acceptor, trusted_clients: tls.clients.clone() })
 }
 
-fn reloading_acceptor(tls: ServerTls, options: TlsOptions) -> anyhow::Result<Reloading<Acceptor>> {
-    let Some(path) = tls.client_ca_file.clone().filter(|path| path.is_regular_file()) else {
+fn reloading_acceptor(
+    tls: ServerTls,
+    further_client_ca: Option<PathBuf>,
+    options: TlsOptions,
+) -> anyhow::Result<Reloading<Acceptor>> {
+    let own_file = tls.client_ca_file.clone().filter(|path| path.is_regular_file());
+    let fixed = if own_file.is_some() { Vec::new() } else { tls.client_ca.clone() };
+    let paths = Vec::from_iter(own_file.into_iter().chain(further_client_ca));
+    if paths.is_empty() {
         return build_acceptor(&tls, &options).map(Reloading::fixed);
-    };
+    }
 
-    Reloading::from_files([path.clone()], move || {
-        let client_ca = offload::fs::read(&path).map_err(|error| anyhow!("{}: {error}", path.display()))?;
+    Reloading::from_files(paths.clone(), move || {
+        let mut client_ca = fixed.clone();
+        for path in &paths {
+            client_ca.push(b'\n');
+            client_ca
+                .extend(offload::fs::read(path).map_err(|error| anyhow!("{}: {error}", path.display()))?);
+        }
         build_acceptor(&ServerTls { client_ca, ..tls.clone() }, &options)
     })
 }

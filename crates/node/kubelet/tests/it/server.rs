@@ -113,7 +113,10 @@ fn logs_are_served_to_the_api_server_only() {
             let (_guard, data) = data_dir();
             let authority = Authority::new();
             let other = Authority::new();
+            let further = Authority::new();
             let mut machine = Machine::new(&data);
+            let bundle = machine.config.further_client_ca.insert(data.join("further-ca.pem"));
+            std::fs::write(bundle, &further.pem).expect("written");
             machine.config.server = Some((([127, 0, 0, 1], 10250).into(), authority.server()));
             machine.start();
             let script = "echo one; echo two; echo three; trap 'echo bye; exit 0' TERM; while :; do sleep 1000 & wait $!; done";
@@ -133,6 +136,8 @@ fn logs_are_served_to_the_api_server_only() {
             check_responses(&authority).await;
             check_rights(&authority).await;
             refused_by_another_authority(&authority, &other).await;
+            let of_further = connect(10250, &authority, Some(further.issue("kube-apiserver"))).await;
+            assert_eq!(send_request(of_further, "GET", LOG).await.0, 200);
 
             let mut follow = connect(10250, &authority, good()).await;
             let request = format!("GET {LOG}?follow=true&tailLines=1 HTTP/1.0\r\nHost: node-1\r\n\r\n");

@@ -9,6 +9,7 @@ use api_machinery::decode::yaml;
 use http_client::CredentialsFile;
 use pod_rules::quota::LimitedResource;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use small_code::CollectBTree;
 
 use super::PLUGINS;
@@ -101,6 +102,9 @@ enum ConfigurablePlugin {
     ResourceQuota,
     MutatingAdmissionWebhook,
     ValidatingAdmissionWebhook,
+    /// These two cannot be enabled, and upstream does not read the entry of a plugin that is off.
+    ImagePolicyWebhook,
+    PodTolerationRestriction,
 }
 
 #[derive(Deserialize)]
@@ -123,6 +127,10 @@ struct PluginConfiguration {
     limits: Option<Vec<EventLimit>>,
     limited_resources: Option<Vec<LimitedResource>>,
     pod_node_selector_plugin_config: Option<BTreeMap<String, Option<String>>>,
+    /// Those of the absent plugins.
+    image_policy: Option<IgnoredAny>,
+    default: Option<IgnoredAny>,
+    whitelist: Option<IgnoredAny>,
 }
 
 impl PluginConfiguration {
@@ -189,10 +197,13 @@ impl AdmissionSettings {
             let PluginEntry { name: plugin, path: plugin_file, configuration } = entry;
             let name = format!("{plugin:?}");
             ensure!(seen.insert(name.clone()), "plugins[{index}].name: {name} is configured twice");
-            if !self.runs(&name) {
+            if !self.runs(&name) || ABSENT_PLUGINS.contains(&name.as_str()) {
                 tracing::warn!(
                     "the configuration of the {name} admission plugin has no effect: it is not enabled"
                 );
+            }
+            if ABSENT_PLUGINS.contains(&name.as_str()) {
+                continue;
             }
 
             let plugin_file = plugin_file.filter(|plugin_file| !plugin_file.as_os_str().is_empty());
@@ -255,11 +266,15 @@ impl AdmissionSettings {
                     self.node_selectors.insert(key, parsed);
                 }
             }
+            ConfigurablePlugin::ImagePolicyWebhook | ConfigurablePlugin::PodTolerationRestriction => {}
         }
 
         // The plugin has taken its own fields, so any that remain belong to another.
         let leftovers = [
             ("defaults", file.defaults.is_some()),
+            ("default", file.default.is_some()),
+            ("imagePolicy", file.image_policy.is_some()),
+            ("whitelist", file.whitelist.is_some()),
             ("exemptions", file.exemptions.is_some()),
             ("kubeConfigFile", file.kube_config_file.is_some()),
             ("limitedResources", file.limited_resources.is_some()),

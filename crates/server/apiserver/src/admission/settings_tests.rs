@@ -167,7 +167,7 @@ fn wrong_settings_are_errors_that_name_the_place() {
         ("Priority", "Priority", "", "Priority is also in --enable-admission-plugins"),
         ("", "CertificateSigning", "", "always runs"),
         ("EventRateLimit", "", "", "needs limits"),
-        ("", "", "- {name: ImagePolicyWebhook}", "line 4: name: unknown variant `ImagePolicyWebhook`"),
+        ("", "", "- {name: PodSecurty}", "line 4: name: unknown variant `PodSecurty`"),
         ("", "", "- {name: EventRateLimit, path: other.yaml}", "line 4"),
         ("", "", "- {name: PodSecurity, path: none.yaml}", "none.yaml: cannot read"),
         (
@@ -183,4 +183,11 @@ fn wrong_settings_are_errors_that_name_the_place() {
         assert!(error.contains(message), "{error}");
     }
     assert!(admission("", "", "- {name: PodSecurity, path: other.yaml}", "# defaults\n").is_ok());
+}
+
+#[test]
+fn the_entry_of_a_plugin_that_cannot_run_is_skipped() {
+    let entry = "- {name: ImagePolicyWebhook, configuration: {imagePolicy: {kubeConfigFile: /none}}}";
+    assert!(admission("", "", entry, "").is_ok());
+    assert!(admission("", "", &entry.replace("ImagePolicyWebhook", "PodNodeSelector"), "").is_err());
 }

@@ -52,3 +52,9 @@ fn kubeadm_defaults_are_accepted_without_warnings() {
         assert_eq!(field_support::config::check(kind, &document), Ok(Vec::new()));
     }
 }
+
+#[test]
+fn the_file_that_upstreams_scheduler_writes_is_accepted() {
+    let file = KubeSchedulerConfiguration::parse(include_str!("scheduler_defaults.yaml")).expect("valid");
+    file.settings().expect("applied");
+}

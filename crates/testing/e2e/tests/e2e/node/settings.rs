@@ -34,10 +34,10 @@ fn settings_take_effect_or_are_reported() {
     let cluster = Cluster::machine("settings", Form::Server);
     let file = cluster.state().join("kubelet.yaml");
     let arguments = format!("{} --kubelet-arg config={}", cluster.server_arguments(), file.display());
-    std::fs::write(&file, format!("{CONFIG}readOnlyPort: 10255")).expect("written");
+    std::fs::write(&file, format!("{CONFIG}runOnce: true")).expect("written");
     let error =
         cluster.try_inside(&format!("timeout 60 {} {arguments}", binary().display())).expect_err("refused");
-    assert!(error.contains("line 6: readOnlyPort: not supported"), "{error}");
+    assert!(error.contains("line 6: runOnce: not supported"), "{error}");
 
     let resolver = cluster.state().join("resolv.conf");
     std::fs::write(&resolver, "search corp.example\n").expect("written");

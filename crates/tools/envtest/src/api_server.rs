@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::etcd::DataDir;
 use crate::suite::{self, Suite};
 
-/// Removes the alpha and beta features that Skiff lacks from the command line, and returns a warning for each.
+/// Removes the feature gates that Skiff lacks from the command line, and returns a warning for each.
 ///
 /// Suites often enable one for a few of their tests, or for older versions of Kubernetes. Refusing to start would fail
 /// all tests with envtest's "timeout waiting for process". This way, only those that use the feature fail.
@@ -23,19 +23,15 @@ pub fn remove_absent_features(words: &mut [OsString]) -> Vec<String> {
     }
 
     for word in words {
-        let Some((flag, list)) = word.to_str().and_then(|word| word.split_once('=')) else { continue };
-        let is_absent: fn(&str) -> bool = match flag {
-            "--feature-gates" => {
-                |name| matches!(gates::check(name, true), Err(GateError::Unsupported { .. }))
-            }
-            "--runtime-config" => is_absent_api,
-            _ => continue,
+        let Some((flag @ "--feature-gates", list)) = word.to_str().and_then(|word| word.split_once('='))
+        else {
+            continue;
         };
 
         let mut kept = Vec::new();
         for entry in list.split(',') {
             let (name, value) = entry.split_once('=').unwrap_or((entry, "true"));
-            if matches!(parse_bool(value.trim()), Ok(true)) && is_absent(name.trim()) {
+            if matches!(parse_bool(value.trim()), Ok(true)) && is_absent_gate(name.trim()) {
                 warnings.push(format!("{flag}: {name:?} is not implemented; tests that use it will fail"));
             } else {
                 kept.push(entry);
@@ -46,10 +42,8 @@ pub fn remove_absent_features(words: &mut [OsString]) -> Vec<String> {
     warnings
 }
 
-fn is_absent_api(group_version: &str) -> bool {
-    let version = group_version.split('/').nth(1).unwrap_or_default();
-    (version.contains("alpha") || version.contains("beta"))
-        && !apiserver::options::runtime_config::is_implemented(group_version)
+fn is_absent_gate(name: &str) -> bool {
+    matches!(gates::check(name, true), Err(GateError::Unsupported { .. }))
 }
 
 /// What envtest has set up for an API server.
@@ -115,17 +109,13 @@ mod tests {
 
     #[test]
     fn only_envtest_may_enable_absent_features() {
-        let flags = "--runtime-config=resource.k8s.io/v1beta2=true,apps/v1=false \
-                     --feature-gates=CBORServingAndStorage=true,Misspelled=true,WatchList=false";
+        let flags = "--feature-gates=CBORServingAndStorage=true,Misspelled=true,WatchList=false";
         let words_of =
             |start: &str| Vec::from_iter(format!("{start} {flags}").split(' ').map(OsString::from));
 
         let mut words = words_of("skiff kube-apiserver --envtest");
-        assert_eq!(remove_absent_features(&mut words).len(), 2);
-        assert_eq!(
-            words[3..],
-            ["--runtime-config=apps/v1=false", "--feature-gates=Misspelled=true,WatchList=false"]
-        );
+        assert_eq!(remove_absent_features(&mut words).len(), 1);
+        assert_eq!(words[3..], ["--feature-gates=Misspelled=true,WatchList=false"]);
 
         let mut words = words_of("skiff kube-apiserver");
         assert!(remove_absent_features(&mut words).is_empty());

@@ -226,6 +226,9 @@ pub fn describe_mappings(description: &Description) -> Vec<String> {
     if let Some(port) = description.registry_port {
         lines.push(format!("push and run images as localhost:{port}/NAME"));
     }
+    if let Some((name, port)) = description.named_registry() {
+        lines.push(format!("pods can also run them as {name}:{port}/NAME"));
+    }
     lines
 }
 

@@ -1,9 +1,9 @@
 //! The paths, node names and addresses of a cluster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::ErrorKind;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use crate::subnet::Subnet;
 /// The format of the clusters that this version creates.
 ///
 /// Stored data: in format 1, nodes share this machine's root directory. Format 3 adds the subnet, UDP ports, and settings for single nodes.
-/// Format 4 adds the loopback ports, and each node's record of its proxies.
+/// Format 4 adds the loopback ports, each node's record of its proxies, and k3d's host aliases and registries.
 pub const FORMAT: usize = 4;
 pub const DEFAULT_NAME: &str = "default";
 pub const ROOT_IN_HOME: &str = ".local/share/skiff/clusters";
@@ -91,6 +91,13 @@ pub struct Description {
     /// The TCP ports of this machine's loopback that the user has opened to the cluster.
     #[serde(default)]
     pub loopback_ports: BTreeSet<u16>,
+    /// Further names for nodes and pods, in lower case.
+    #[serde(default)]
+    pub host_aliases: BTreeMap<String, Vec<IpAddr>>,
+    /// What the registry is called besides `localhost`.
+    pub registry_name: Option<String>,
+    /// The contents of a `registries.yaml` for the nodes. It may have passwords.
+    pub registries: Option<serde_json::Value>,
 }
 
 /// A flag, without its dashes, for the `skiff server` or `skiff agent` of one node.
@@ -128,6 +135,21 @@ impl Description {
             networks.extend(given.unwrap_or(default).split(','));
         }
         networks
+    }
+
+    /// The names that nodes and pods resolve without a name server outside the cluster.
+    pub fn fixed_names(&self) -> BTreeMap<String, Vec<IpAddr>> {
+        let mut names = self.host_aliases.clone();
+        names.insert(HOST_NAME.to_owned(), vec![self.subnet.host().into()]);
+        if let Some((name, _)) = self.named_registry() {
+            names.insert(name.to_owned(), vec![self.subnet.switch().into()]);
+        }
+        names
+    }
+
+    /// The registry's name and its port on this machine, if it runs and has a name.
+    pub fn named_registry(&self) -> Option<(&str, u16)> {
+        self.registry_name.as_deref().zip(self.registry_port)
     }
 
     /// Where nodes reach the API servers.
@@ -346,6 +368,9 @@ mod tests {
         assert_eq!(third.endpoint(), "https://10.99.0.2:6443");
         assert_eq!(third.ports[0].to_string(), "127.0.0.1:5353:53/udp");
         assert_eq!([third.ports[0].node, third.volumes[0].node, Some(third.node_args[0].node)], [Some(2); 3]);
+
+        let fourth = read("format-4").expect("readable");
+        assert_eq!(fourth.fixed_names()["nas.test"], [IpAddr::from([192, 0, 2, 5])]);
     }
 
     #[test]

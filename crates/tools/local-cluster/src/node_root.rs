@@ -12,8 +12,9 @@ use anyhow::{Context, Result};
 use offload::PathExt;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind_recursive, mount_remount};
 
-use crate::layout::{self, HOST_NAME, Layout, PROGRAM, RESOLVER};
+use crate::layout::{self, Description, Layout, PROGRAM, RESOLVER};
 use crate::mappings::Volume;
+use crate::registry::mirrors;
 use crate::{delegation, environment, user_namespace};
 
 /// Where this machine's root is while the node's is filled.
@@ -63,9 +64,10 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     let index = layout::node_index(&description.nodes, node)?;
     let address = description.subnet.node(index);
     if let Some((_, hosts)) = files.iter_mut().find(|(path, _)| path == Path::new("/etc/hosts")) {
-        hosts.extend(format!("\n{address} {node}\n{} {HOST_NAME}\n", description.subnet.host()).bytes());
+        hosts.extend(format!("\n{address} {node}\n{}", render_hosts(&description)).bytes());
     }
     files.push((RESOLVER.into(), environment::render_resolv_conf(&description).into()));
+    let registries = mirrors::render(&description)?;
 
     change_root(&layout.node(node).join("root")).context("cannot change to the node's root directory")?;
     mount_kernel_file_systems(has_own_cgroups)?;
@@ -79,6 +81,11 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     for (path, contents) in files {
         write_unless_equal(&path, &contents).with_context(|| format!("cannot write {}", path.display()))?;
     }
+    if let Some(text) = registries {
+        let path = Path::new(mirrors::NODE_FILE);
+        create_parent(path)?;
+        host::files::write_atomic(path, text.as_bytes(), 0o600).context("cannot write registries.yaml")?;
+    }
     bind(Path::new("/proc/self/exe"), Path::new(PROGRAM))?;
     make_read_only(Path::new(PROGRAM))?;
     for volume in description.volumes.iter().filter(|volume| volume.node.is_none_or(|only| only == index)) {
@@ -89,6 +96,17 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     Ok(fs::remove_dir(OLD_ROOT)?)
 }
 
+/// Lines for /etc/hosts.
+fn render_hosts(description: &Description) -> String {
+    let mut text = String::new();
+    for (name, addresses) in description.fixed_names() {
+        for address in addresses {
+            text += &format!("{address} {name}\n");
+        }
+    }
+    text
+}
+
 fn on_machine(path: &Path) -> PathBuf {
     Path::new(OLD_ROOT).join(path.strip_prefix("/").unwrap_or(path))
 }
@@ -96,7 +114,7 @@ fn on_machine(path: &Path) -> PathBuf {
 fn find_borrowed_directories() -> Vec<Volume> {
     let mut paths: Vec<PathBuf> = BORROWED_DIRECTORIES.map(PathBuf::from).into();
     // A registries.yaml that the user may not read would keep the node from starting.
-    if !user_namespace::is_inside() || File::open("/etc/skiff/registries.yaml").is_ok() {
+    if !user_namespace::is_inside() || File::open(mirrors::MACHINE_FILE).is_ok() {
         paths.push("/etc/skiff".into());
     }
 

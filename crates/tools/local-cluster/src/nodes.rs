@@ -13,6 +13,7 @@ use kubelet::node_runtime::NodeRuntime;
 use crate::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
 use crate::process::{find_own, has_link, run_daemon, wait_for_exit};
+use crate::registry::mirrors;
 use crate::{environment, etcd, loopback, switch};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
@@ -230,7 +231,12 @@ async fn run_skiff(
     if let Some(runtime) = &description.container_runtime {
         command.push(format!("--container-runtime={runtime}"));
     }
-    command.extend(configured_arguments(description, number));
+    let configured = configured_arguments(description, number);
+    let has_users_file = configured.iter().any(|flag| flag.starts_with("--private-registry"));
+    if mirrors::has_own_file(description) && !has_users_file {
+        command.push(format!("--private-registry={}", mirrors::NODE_FILE));
+    }
+    command.extend(configured);
 
     let mut variables =
         environment::copy_certificates(layout, node).context("cannot copy this machine's CAs")?;

@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 use transport::reservation::{self, DetachedListener};
 
 use crate::balancer::Balancer;
-use crate::layout::{self, BRIDGE, Description, HOST_NAME, Layout, SERVER_PORT};
+use crate::layout::{self, BRIDGE, Description, Layout, SERVER_PORT};
 use crate::loopback::Destinations;
 use crate::published_ports::Listener;
 use crate::subnet::Subnet;
@@ -113,8 +113,7 @@ async fn start_outbound_services(layout: &Layout, description: &Description) -> 
     let upstreams =
         Upstreams::File { path: egress::upstreams_file(layout), except: vec![subnet.switch().into()] };
     let config = dns::Config { listen, domain: String::from("cluster.local"), upstreams };
-    let host_record = (HOST_NAME.to_owned(), vec![subnet.host().into()]);
-    let zone = Zone::unsynced(&config.domain).with_nodes([host_record].into());
+    let zone = Zone::unsynced(&config.domain).with_nodes(description.fixed_names());
     let server = Server::bind(&config, Arc::new(RwLock::new(Arc::new(zone))), Entropy::from_os()).await?;
     server.start(&TaskTracker::new(), &CancellationToken::new());
 

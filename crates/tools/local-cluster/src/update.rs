@@ -137,6 +137,8 @@ async fn switch_settings(
         let index = layout::node_index(&to.nodes, node)?;
         if from.volumes != to.volumes
             || from.registry_port != to.registry_port
+            || from.fixed_names() != to.fixed_names()
+            || from.registries != to.registries
             || nodes::configured_arguments(from, index) != nodes::configured_arguments(to, index)
         {
             affected.push(node.clone());
@@ -148,6 +150,7 @@ async fn switch_settings(
     if from.ports != to.ports
         || from.loopback_ports != to.loopback_ports
         || from.api_address != to.api_address
+        || from.fixed_names() != to.fixed_names()
         || from.format != to.format
     {
         switch::stop(layout).await?;

@@ -26,9 +26,16 @@ fn split(key: &str) -> Vec<&str> {
 }
 
 /// Whether `GROUP/VERSION[/RESOURCE]` or `api/LEVEL` selects anything that can be served.
-pub fn is_implemented(key: &str) -> bool {
+fn is_implemented(key: &str) -> bool {
     let catalog = api_catalog::catalog();
     catalog.iter().chain(catalog.beta()).any(|resource| rank_for(&split(key), resource).is_some())
+}
+
+/// Whether a key is that of an alpha or beta API that is never served. Files enable those for older versions of Kubernetes, and a
+/// client that needs one gets a 404, so they are skipped with a warning.
+pub fn is_absent_preview(key: &str) -> bool {
+    let version = key.split('/').nth(1).unwrap_or_default();
+    (version.contains("alpha") || version.contains("beta")) && !is_implemented(key)
 }
 
 /// Parses and checks `KEY[=BOOLEAN]`.
@@ -41,11 +48,15 @@ fn parse_entry(entry: &str) -> Result<(Vec<&str>, bool)> {
         bail!("expected GROUP/VERSION=true or GROUP/VERSION=false");
     }
 
-    ensure!(
-        is_implemented(text) || !is_enabled,
-        "this API is not implemented; besides stable versions, there are only admissionregistration.k8s.io/v1beta1 and \
-         certificates.k8s.io/v1beta1"
-    );
+    if is_enabled && is_absent_preview(text) {
+        tracing::warn!(
+            "--runtime-config: {text} has no effect; besides stable versions, there are only \
+             admissionregistration.k8s.io/v1beta1 and certificates.k8s.io/v1beta1"
+        );
+        return Ok((key, is_enabled));
+    }
+
+    ensure!(is_implemented(text) || !is_enabled, "this API is not implemented");
     let has_stable = api_catalog::catalog().iter().any(|resource| rank_for(&key, resource).is_some());
     ensure!(is_enabled || !has_stable, "built-in APIs cannot be disabled");
 
@@ -84,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_most_specific_entry_decides() {
-        assert_eq!(enabled("batch/v1"), [""; 0]);
+        assert_eq!(enabled("batch/v1,resource.k8s.io/v1beta1=true,api/alpha"), [""; 0]);
         assert_eq!(enabled("certificates.k8s.io/v1beta1"), ["ClusterTrustBundle", "PodCertificateRequest"]);
         assert_eq!(enabled("api/beta=false,api/all=true"), [""; 0]);
         assert_eq!(

@@ -18,11 +18,9 @@ const UNPRIVILEGED_OFFSET: u16 = 8000;
 const INHERITED: [&str; 2] = ["/dev", "/sys"];
 const REGISTRY_HINT: &str = "use --registry, or a registries.yaml for mirrors";
 /// Advice for a field without effect, by the end of its path.
-const HINTS: [(&str, &str); 10] = [
-    ("create.name", "push and run images as localhost:PORT/NAME"),
+const HINTS: [(&str, &str); 8] = [
     ("image", "nodes run this version of Skiff"),
     ("containerdConfigPatches", REGISTRY_HINT),
-    ("config", REGISTRY_HINT),
     ("use", REGISTRY_HINT),
     ("ipFamily", "local clusters have only IPv4"),
     ("env", "nodes get the environment of `skiff cluster create` and `start`"),

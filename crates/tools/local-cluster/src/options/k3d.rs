@@ -1,16 +1,20 @@
 //! Translates k3d's `Simple` configuration, from v1alpha2 to v1alpha5.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::ops::Range;
+use std::path::Path;
 
-use anyhow::{Context, Result, bail};
-use serde_json::Value;
+use anyhow::{Context, Result, bail, ensure};
+use api_machinery::decode::yaml;
+use serde_json::{Value, json};
 
 use super::foreign::Field;
-use super::{ConfigFile, check_size};
+use super::{ConfigFile, check_size, read_bytes};
 
 const DEFAULT_REGISTRY_PORT: Option<NonZeroU16> = NonZeroU16::new(5000);
+const MAX_HOST_ALIASES: usize = 1000;
 /// Flags of k3s for what a local cluster decides itself.
 const FIXED_FLAGS: [&str; 3] = ["cluster-init", "node-name", "snapshotter"];
 
@@ -59,6 +63,8 @@ pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     }
 
     translate_registry(root.take("registries.create"), file)?;
+    translate_registries_file(root.take("registries.config"), file)?;
+    translate_host_aliases(root.take("hostAliases"), file)?;
     translate_flags(root, &roles, file)?;
 
     for option in ["k3d.wait", "kubeconfig.updateDefaultKubeconfig", "kubeconfig.switchCurrentContext"] {
@@ -78,11 +84,70 @@ fn translate_registry(mut registry: Field, file: &mut ConfigFile) -> Result<()> 
     registry.accept("hostPort", "random");
     registry.accept("host", "127.0.0.1");
     file.settings.registry = registry.take("hostPort").parse()?.or(DEFAULT_REGISTRY_PORT);
+
+    let name = registry.take("name");
+    let default_name = format!("k3d-{}-registry", file.settings.name.as_deref().unwrap_or("k3s-default"));
+    file.registry_name = Some(host_name(&name.path, &name.text()?.unwrap_or(default_name))?);
+
     // In v1alpha2 it is only a switch.
     if registry.value != true {
         file.report_unused(registry);
     }
     Ok(())
+}
+
+/// `registries.config` is the path of a `registries.yaml`, or with several lines its contents.
+fn translate_registries_file(config: Field, file: &mut ConfigFile) -> Result<()> {
+    let Some(path) = config.text()? else { return Ok(()) };
+    let text = match config.value.as_str().filter(|text| text.contains('\n')) {
+        Some(contents) => contents.to_owned(),
+        None => {
+            let bytes = read_bytes(Path::new(&path)).with_context(|| format!("{}: {path}", config.path))?;
+            yaml::text(&bytes)?.into_owned()
+        }
+    };
+
+    let value = yaml::from_str(&text).context(config.path.clone())?;
+    let mut document = Field { path: config.path, value };
+    let [mirrors, configs] = ["mirrors", "configs"].map(|key| document.take(key).value);
+    for section in [&mirrors, &configs] {
+        ensure!(
+            section.is_object() || section.is_null(),
+            "{}: mirrors and configs must be maps",
+            document.path
+        );
+    }
+
+    file.registries = Some(json!({"mirrors": mirrors, "configs": configs}));
+    file.report_unused(document);
+    Ok(())
+}
+
+fn translate_host_aliases(aliases: Field, file: &mut ConfigFile) -> Result<()> {
+    let mut count = 0;
+    for mut entry in aliases.items()? {
+        let ip = entry.take("ip");
+        let address: IpAddr = ip.parse()?.with_context(|| format!("{} is missing", ip.path))?;
+
+        for name in entry.take("hostnames").items()? {
+            count += 1;
+            ensure!(count <= MAX_HOST_ALIASES, "hostAliases may have at most {MAX_HOST_ALIASES} names");
+            file.host_aliases
+                .entry(host_name(&name.path, &name.required_text()?)?)
+                .or_default()
+                .push(address);
+        }
+        file.report_unused(entry);
+    }
+    Ok(())
+}
+
+/// A name in lower case that fits into /etc/hosts. Docker allows underscores.
+fn host_name(path: &str, text: &str) -> Result<String> {
+    let name = text.to_ascii_lowercase();
+    let problems = api_machinery::names::is_dns1123_subdomain(&name.replace('_', "-"));
+    ensure!(problems.is_empty(), "{path}: {text:?} is not a host name");
+    Ok(name)
 }
 
 fn translate_flags(root: &mut Field, roles: &Roles, file: &mut ConfigFile) -> Result<()> {
@@ -236,7 +301,11 @@ agents: 3
 token: secret
 ports: [{port: "7000-7001:80-81", nodeFilters: [loadbalancer]}]
 volumes: [{volume: "/usr:/mnt/a", nodeFilters: ["server:0", "agent:*"]}]
-registries: {create: {hostPort: "5001"}}
+hostAliases: [{ip: 192.0.2.5, hostnames: [NAS.test, nas]}]
+registries:
+  create: {name: registry.localhost, hostPort: "5001"}
+  config: |
+    mirrors: {docker.io: {endpoint: ["http://nas.test:5000"]}}
 options:
   k3d: {wait: true}
   k3s:
@@ -253,6 +322,9 @@ options:
         assert_eq!((file.ports.len(), file.volumes[0].node), (2, None));
         assert_eq!(file.settings.server_args, ["disable=traefik"]);
         assert_eq!(file.node_args.iter().map(|argument| argument.node).collect::<Vec<_>>(), [2, 3]);
+        assert_eq!(Vec::from_iter(file.host_aliases.keys()), ["nas", "nas.test"]);
+        assert_eq!(file.registry_name.as_deref(), Some("registry.localhost"));
+        assert!(file.registries.is_some_and(|file| file["mirrors"]["docker.io"].is_object()));
         assert_eq!(file.warnings, ["token has no effect"]);
     }
 }

@@ -4,6 +4,8 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, bail};
 use api_machinery::decode::yaml;
+use apiserver::options::runtime_config::is_absent_preview;
+use serde_json::Value;
 
 use super::foreign::Field;
 use super::{ConfigFile, check_size};
@@ -18,6 +20,20 @@ const COMPONENTS: [(&str, &str); 3] = [
 
 /// The keys that kubeadm creates for service accounts. Files repeat them to set an issuer, and Skiff has its own.
 const KUBEADM_KEYS: [&str; 2] = ["/etc/kubernetes/pki/sa.key", "/etc/kubernetes/pki/sa.pub"];
+
+/// The fields of a KubeletConfiguration that work on a local node, and their flags. Most others describe kind's containers.
+const KUBELET_FIELDS: [(&str, &str); 10] = [
+    ("allowedUnsafeSysctls", "allowed-unsafe-sysctls"),
+    ("containerLogMaxFiles", "container-log-max-files"),
+    ("containerLogMaxSize", "container-log-max-size"),
+    ("evictionHard", "eviction-hard"),
+    ("kubeReserved", "kube-reserved"),
+    ("maxPods", "max-pods"),
+    ("podPidsLimit", "pod-max-pids"),
+    ("seccompDefault", "seccomp-default"),
+    ("serializeImagePulls", "serialize-image-pulls"),
+    ("systemReserved", "system-reserved"),
+];
 
 pub fn translate(root: &mut Field, file: &mut ConfigFile) -> Result<()> {
     file.settings.name = root.take("name").text()?;
@@ -75,9 +91,9 @@ fn translate_gates(gates: Field, file: &mut ConfigFile) -> Result<()> {
 fn translate_apis(apis: Field, file: &mut ConfigFile) -> Result<()> {
     let mut kept = Vec::new();
     for api in apis.assignments()? {
-        match api.strip_suffix("=true").filter(|name| name.contains("alpha")) {
+        match api.strip_suffix("=true").filter(|name| is_absent_preview(name)) {
             Some(name) => {
-                file.warnings.push(format!("runtimeConfig.{name} has no effect: no alpha API is served"))
+                file.warnings.push(format!("runtimeConfig.{name} has no effect: this version is not served"))
             }
             None => kept.push(api),
         }
@@ -185,6 +201,10 @@ fn translate_patch(text: Field, nodes: Range<usize>, file: &mut ConfigFile) -> R
     if kind == "ClusterConfiguration" && nodes.start == 0 {
         translate_component_flags(&mut patch, file)?;
     }
+    // kubeadm gives the first node's configuration to all kubelets.
+    if kind == "KubeletConfiguration" && nodes.start == 0 {
+        translate_kubelet_fields(&mut patch, file)?;
+    }
 
     file.report_unused(patch);
     Ok(())
@@ -206,6 +226,25 @@ fn translate_component_flags(patch: &mut Field, file: &mut ConfigFile) -> Result
 
     for name in patch.take("apiServer.certSANs").items()? {
         file.settings.server_args.push(format!("tls-san={}", name.required_text()?));
+    }
+    Ok(())
+}
+
+fn translate_kubelet_fields(patch: &mut Field, file: &mut ConfigFile) -> Result<()> {
+    for (key, flag) in KUBELET_FIELDS {
+        let field = patch.take(key);
+        let mut values = match field.value {
+            Value::Object(_) => field.assignments()?,
+            Value::Array(_) => field.items()?.iter().map(Field::required_text).collect::<Result<_>>()?,
+            _ => Vec::from_iter(field.text()?),
+        };
+        if key == "evictionHard" {
+            values = values.iter().map(|threshold| threshold.replacen('=', "<", 1)).collect();
+        }
+
+        if !values.is_empty() {
+            file.settings.kubelet_args.push(format!("{flag}={}", values.join(",")));
+        }
     }
     Ok(())
 }
@@ -261,8 +300,9 @@ nodes:
 kind: Cluster
 apiVersion: kind.x-k8s.io/v1alpha4
 featureGates: {EndpointSlice: true}
-runtimeConfig: {admissionregistration.k8s.io/v1alpha1: true, admissionregistration.k8s.io/v1beta1: true}
+runtimeConfig: {api/alpha: true, admissionregistration.k8s.io/v1beta1: true, resource.k8s.io/v1beta1: true}
 kubeadmConfigPatches:
+- "{kind: KubeletConfiguration, maxPods: 200, evictionHard: {nodefs.available: 0%}, cgroupRoot: /kubelet}"
 - "{kind: ClusterConfiguration, apiServer: {extraArgs: {service-account-signing-key-file: /etc/kubernetes/pki/sa.key}}}"
 nodes: [{extraMounts: [{hostPath: /dev, containerPath: /dev}]}]
 "#,
@@ -274,6 +314,7 @@ nodes: [{extraMounts: [{hostPath: /dev, containerPath: /dev}]}]
             ["kube-apiserver-arg=runtime-config=admissionregistration.k8s.io/v1beta1=true"]
         );
         assert!(file.volumes.is_empty());
-        assert_eq!(file.warnings.len(), 3, "{:?}", file.warnings);
+        assert_eq!(file.settings.kubelet_args, ["eviction-hard=nodefs.available<0%", "max-pods=200"]);
+        assert_eq!(file.warnings.len(), 5, "{:?}", file.warnings);
     }
 }

@@ -5,10 +5,10 @@ mod k3d;
 mod kind;
 mod translation;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
@@ -152,6 +152,10 @@ pub struct ConfigFile {
     node_args: Vec<NodeArgument>,
     /// The servers' flags for the pod network of another tool's file.
     network_args: Vec<String>,
+    /// Only k3d's file has these three.
+    host_aliases: BTreeMap<String, Vec<IpAddr>>,
+    registry_name: Option<String>,
+    registries: Option<serde_json::Value>,
     /// What has no effect, or another one than in the tool that the file is for.
     warnings: Vec<String>,
 }
@@ -266,6 +270,9 @@ impl ConfigFile {
             agent_args: merge_arguments(&file.agent_args, &flags.agent_args)?,
             kubelet_args: merge_arguments(&file.kubelet_args, &flags.kubelet_args)?,
             node_args: self.node_args,
+            host_aliases: self.host_aliases,
+            registry_name: self.registry_name,
+            registries: self.registries,
             subnet: match flags.subnet.or(file.subnet) {
                 Some(text) => Subnet::parse(&text)?,
                 None => Subnet::default(),

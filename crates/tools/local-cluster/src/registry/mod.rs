@@ -2,10 +2,12 @@
 //! loopback port of this machine and on the bridge, to which each node forwards the same loopback port.
 
 mod announcement;
+pub mod mirrors;
 mod storage;
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -48,27 +50,33 @@ pub async fn serve(layout: &Layout, on_host: Option<DetachedListener>) -> Result
     let Some(on_host) = on_host else { return std::future::pending().await };
     let storage = Storage::open(layout.directory.join("registry")).context("cannot open the registry")?;
     let on_host = on_host.attach()?;
-    let on_bridge = reservation::bind((layout.description()?.subnet.switch(), BRIDGE_PORT).into())
+    let description = layout.description()?;
+    let on_bridge = reservation::bind((description.subnet.switch(), BRIDGE_PORT).into())
         .await
         .context("cannot listen on the bridge")?;
 
-    let handle = |client| serve_connection(storage.clone(), client).boxed();
+    let name: Arc<str> = description.registry_name.as_deref().unwrap_or("localhost").into();
+    let handle = |client| serve_connection(storage.clone(), name.clone(), client).boxed();
     tokio::select! {
         never = proxy::serve(on_host, MAX_CONNECTIONS, handle) => match never {},
         never = proxy::serve(on_bridge, MAX_CONNECTIONS, handle) => match never {},
     }
 }
 
-async fn serve_connection(storage: Storage, client: TcpStream) -> Result<()> {
+async fn serve_connection(storage: Storage, own_name: Arc<str>, client: TcpStream) -> Result<()> {
     client.set_nodelay(true)?;
-    let handler = Box::new(move |request| respond(storage.clone(), request).boxed());
+    let handler = Box::new(move |request| respond(storage.clone(), own_name.clone(), request).boxed());
     let mut options = hyper::server::conn::http1::Builder::new();
     options.timer(TokioTimer::new());
     Ok(http_connection::serve_http1(Box::new(client), &options, handler).await?)
 }
 
-async fn respond(storage: Storage, mut request: Request) -> Response {
+async fn respond(storage: Storage, own_name: Arc<str>, mut request: Request) -> Response {
     let path = request.uri().path().to_owned();
+    if may_be_from_web_page(&request, &own_name) {
+        return error_response(&path, &io::Error::from(ErrorKind::PermissionDenied).into());
+    }
+
     match route(&storage, &path, &mut request).await {
         Ok(response) => response,
         Err(error) => error_response(&path, &error),
@@ -96,8 +104,6 @@ fn error_response(path: &str, error: &anyhow::Error) -> Response {
 }
 
 async fn route(storage: &Storage, path: &str, request: &mut Request) -> Result<Response> {
-    ensure!(!may_be_from_web_page(request), io::Error::from(ErrorKind::PermissionDenied));
-
     let segments: Vec<&str> = path.trim_matches('/').split('/').collect();
     let method = request.method().clone();
     match (method.as_str(), &segments[..]) {
@@ -140,9 +146,11 @@ fn header(request: &Request, name: HeaderName) -> Option<&str> {
 }
 
 /// A page in the user's browser can send requests to loopback, also under a name of its own (DNS rebinding).
-fn may_be_from_web_page(request: &Request) -> bool {
+fn may_be_from_web_page(request: &Request, own_name: &str) -> bool {
     let host = header(request, HOST).and_then(|host| host.split(':').next()).unwrap_or_default();
-    let is_local_name = host == "localhost" || host.ends_with(".localhost") || host.ends_with(".internal");
+    let is_local_name = [own_name, "localhost"].contains(&host)
+        || host.ends_with(".localhost")
+        || host.ends_with(".internal");
     request.headers().contains_key(ORIGIN) || !(is_local_name || host.parse::<std::net::Ipv4Addr>().is_ok())
 }
 

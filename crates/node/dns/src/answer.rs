@@ -81,11 +81,16 @@ pub fn complete_cname_response(zone: &Zone, query: &[u8], upstream: &[u8], trans
     };
 
     let mut response = Response { answers: aliases, ..Response::default() };
-    if let Ok(upstream) = Packet::parse(upstream) {
-        response.answers.extend(upstream.answers.iter().filter_map(address_or_alias));
-        response.is_truncated = upstream.has_flags(PacketFlag::TRUNCATION);
-    }
+    append_target(&mut response, upstream);
     Verdict::Answer(response.encode(&query, transport))
+}
+
+/// Adds the records of `target`, the response for the target of the last CNAME in `response`.
+pub(crate) fn append_target(response: &mut Response, target: &[u8]) {
+    if let Ok(target) = Packet::parse(target) {
+        response.answers.extend(target.answers.iter().filter_map(address_or_alias));
+        response.is_truncated = target.has_flags(PacketFlag::TRUNCATION);
+    }
 }
 
 fn address_or_alias(record: &ResourceRecord<'_>) -> Option<Record> {

@@ -17,6 +17,8 @@ pub(crate) enum SyntaxError {
     Unexpected(usize, char),
     #[error("{0:?} has no complete block in braces")]
     Incomplete(String),
+    #[error("line {0}: a quoted text does not end on this line")]
+    OpenQuote(usize),
 }
 
 /// The top-level entries of a text: server blocks, or the plugins of an `.override` key.
@@ -27,7 +29,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
     let mut continues = false;
 
     for (line, content) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        for word in content.split('#').next().unwrap_or_default().split_whitespace() {
+        for word in split_words(content).ok_or(SyntaxError::OpenQuote(line))? {
             match (word, current.last_mut()) {
                 ("{", Some(_)) if enclosing.len() < MAX_DEPTH => enclosing.push(std::mem::take(&mut current)),
                 ("{", _) => return Err(SyntaxError::Unexpected(line, '{')),
@@ -51,5 +53,33 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
     match enclosing.first().and_then(|top| top.last()) {
         Some(open) => Err(SyntaxError::Incomplete(open.words[0].to_owned())),
         None => Ok(current),
+    }
+}
+
+/// The words of a line before its comment. A quoted one loses its quotes and keeps its backslashes. `None` if a quote stays open.
+pub(crate) fn split_words(line: &str) -> Option<Vec<&str>> {
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
+    while !rest.is_empty() && !rest.starts_with('#') {
+        let (word, after) = match rest.strip_prefix('"') {
+            Some(quoted) => split_at_closing_quote(quoted)?,
+            None => rest.split_at(
+                rest.find(|letter: char| letter.is_whitespace() || letter == '#').unwrap_or(rest.len()),
+            ),
+        };
+        words.push(word);
+        rest = after.trim_start();
+    }
+    Some(words)
+}
+
+fn split_at_closing_quote(text: &str) -> Option<(&str, &str)> {
+    let mut letters = text.char_indices();
+    loop {
+        match letters.next()? {
+            (_, '\\') => _ = letters.next(),
+            (end, '"') => return Some((&text[..end], &text[end + 1..])),
+            _ => {}
+        }
     }
 }

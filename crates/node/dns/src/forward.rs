@@ -205,17 +205,18 @@ impl Forwarder {
         let sent = [&self.fresh_id()[..], rest].concat();
 
         let name = queried_name(original)?;
-        let stub_servers = self.stub_domains.lock().servers_for(&name).map(<[_]>::to_vec);
-        let is_default = stub_servers.is_none();
-        let servers = stub_servers.unwrap_or_else(|| self.default_servers());
-        let (server, mut response) = self.query_in_order(servers, &sent, transport, tasks).await?;
+        let route = self.stub_domains.lock().route_for(&name);
+        let is_default = route.servers.is_none();
+        let servers = route.servers.unwrap_or_else(|| self.default_servers());
+        let onward = if route.is_tcp_only { Transport::Tcp } else { transport };
+        let (server, mut response) = self.query_in_order(servers, &sent, onward, tasks).await?;
 
         if is_default
             && is_systemd_stub(server.ip())
             && host_view::is_hosts_view(&queried_name(query)?, &response)
         {
             let behind = self.upstreams.behind_stub();
-            let of_network = self.query_in_order(behind, &sent, transport, tasks).await;
+            let of_network = self.query_in_order(behind, &sent, onward, tasks).await;
             response = host_view::choose(response, of_network.map(|(_, response)| response))?;
         }
 

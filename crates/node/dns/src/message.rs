@@ -12,15 +12,51 @@ pub mod record_type {
     pub const CNAME: u16 = 5;
     pub const SOA: u16 = 6;
     pub const PTR: u16 = 12;
+    pub const MX: u16 = 15;
     pub const TXT: u16 = 16;
     pub const AAAA: u16 = 28;
     pub const SRV: u16 = 33;
     pub const OPT: u16 = 41;
     pub const IXFR: u16 = 251;
     pub const AXFR: u16 = 252;
+    pub const ANY: u16 = 255;
+
+    /// The types that clients commonly ask for.
+    const NAMES: [(&str, u16); 17] = [
+        ("A", A),
+        ("NS", NS),
+        ("CNAME", CNAME),
+        ("SOA", SOA),
+        ("PTR", PTR),
+        ("HINFO", 13),
+        ("MX", MX),
+        ("TXT", TXT),
+        ("AAAA", AAAA),
+        ("SRV", SRV),
+        ("NAPTR", 35),
+        ("DS", 43),
+        ("DNSKEY", 48),
+        ("SVCB", 64),
+        ("HTTPS", 65),
+        ("ANY", ANY),
+        ("CAA", 257),
+    ];
+
+    pub fn parse(name: &str) -> Option<u16> {
+        NAMES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, number)| *number)
+    }
+
+    /// A type without a known name is written as in RFC 3597.
+    pub fn name(number: u16) -> String {
+        match NAMES.iter().find(|(_, known)| *known == number) {
+            Some((name, _)) => (*name).to_owned(),
+            None => format!("TYPE{number}"),
+        }
+    }
 }
 
-const CLASS_INTERNET: u16 = 1;
+pub const CLASS_INTERNET: u16 = 1;
+pub const CLASS_ANY: u16 = 255;
 const HEADER_BYTES: usize = 12;
 const OPT_RECORD_BYTES: usize = 11;
 const MAX_LABEL_BYTES: usize = 63;
@@ -63,6 +99,18 @@ pub enum ResponseCode {
     BadVersion = 16,
 }
 
+impl ResponseCode {
+    /// Those that need no EDNS, in the order of their numbers.
+    pub const NAMES: [(&str, Self); 6] = [
+        ("NOERROR", Self::NoError),
+        ("FORMERR", Self::FormatError),
+        ("SERVFAIL", Self::ServerFailure),
+        ("NXDOMAIN", Self::NameError),
+        ("NOTIMP", Self::NotImplemented),
+        ("REFUSED", Self::Refused),
+    ];
+}
+
 /// A valid name in its uncompressed encoding, without the final zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Name(Vec<u8>);
@@ -84,6 +132,11 @@ impl Name {
     /// Parses a name without the final dot.
     pub fn parse(text: &str) -> Option<Self> {
         Self::from_labels(text.split('.').map(str::as_bytes))
+    }
+
+    /// Its encoding with the final zero.
+    pub fn encode(&self) -> Vec<u8> {
+        [&self.0[..], &[0]].concat()
     }
 
     /// The name in lower case without the final dot. A dot within a label becomes `?`, which no known name contains,
@@ -134,6 +187,8 @@ pub enum RecordData {
     },
     /// At most 255 bytes.
     Txt(&'static str),
+    /// A type and its encoded data, of less than 64 KiB.
+    Other(u16, Vec<u8>),
 }
 
 /// A record of the Internet class.
@@ -152,15 +207,21 @@ pub struct Edns {
     flags: u16,
 }
 
+impl Edns {
+    pub fn wants_dnssec(self) -> bool {
+        self.flags & FLAG_DNSSEC_OK != 0
+    }
+}
+
 /// A query with one question.
 #[derive(Clone, Debug)]
 pub struct Query {
-    id: u16,
+    pub id: u16,
     flags: u16,
     pub name: Name,
     pub record_type: u16,
     /// Only echoed. Like CoreDNS, the zone answers every class with its Internet records.
-    class: u16,
+    pub class: u16,
     pub edns: Option<Edns>,
     /// It has a signature, a client subnet or the like, so its response is for this client only.
     is_personal: bool,
@@ -427,6 +488,7 @@ impl<'a> Writer<'a> {
             RecordData::Srv { .. } => record_type::SRV,
             RecordData::Soa { .. } => record_type::SOA,
             RecordData::Txt(_) => record_type::TXT,
+            RecordData::Other(record_type, _) => record_type,
         });
         self.write_u16(CLASS_INTERNET);
         self.message.extend(record.ttl_seconds.to_be_bytes());
@@ -435,7 +497,8 @@ impl<'a> Writer<'a> {
         self.write_u16(0);
         let start = self.message.len();
         self.write_record_data(record);
-        let length = u16::try_from(self.message.len() - start).expect("a record has at most two names");
+        let length =
+            u16::try_from(self.message.len() - start).expect("a record has less than 64 KiB of data");
         self.message[start - 2..start].copy_from_slice(&length.to_be_bytes());
     }
 
@@ -463,6 +526,7 @@ impl<'a> Writer<'a> {
                 self.message.push(u8::try_from(text.len()).expect("texts are short constants"));
                 self.message.extend(text.as_bytes());
             }
+            RecordData::Other(_, data) => self.message.extend(data),
         }
     }
 }

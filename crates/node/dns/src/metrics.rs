@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::timeout;
 
-use crate::message::{Transport, record_type};
+use crate::message::{ResponseCode, Transport, record_type};
 use crate::wire;
 
 /// In the daemon's directory. It sends the page to whoever connects.
@@ -72,9 +72,9 @@ static UPSTREAM_FAILURES: Counter<1> = Counter::new(
     &["to"],
 );
 
-fn code_name(response: &[u8]) -> &'static str {
-    let names = ["NOERROR", "FORMERR", "SERVFAIL", "NXDOMAIN", "NOTIMP", "REFUSED"];
-    wire::response_code(response).and_then(|code| names.get(usize::from(code))).unwrap_or(&"other")
+pub(crate) fn code_name(response: &[u8]) -> &'static str {
+    let known = wire::response_code(response).and_then(|code| ResponseCode::NAMES.get(usize::from(code)));
+    known.map_or("other", |(name, _)| name)
 }
 
 pub(crate) fn record_query(query: &[u8], transport: Transport, response: &[u8], elapsed: Duration) {

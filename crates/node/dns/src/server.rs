@@ -14,19 +14,21 @@ use transport::fair::FairConnectionLimit;
 use transport::reservation::{self, Listener};
 
 use crate::answer::{
-    Transport, Verdict, complete_cname_response, fit_datagram, rotated_answer, server_failure,
+    Transport, Verdict, append_target, complete_cname_response, fit_datagram, rotated_answer, server_failure,
 };
 use crate::cache::Key;
 use crate::forward::{Forwarder, Upstreams, read_frame, write_frame};
 use crate::forward_limit::ForwardLimit;
 use crate::metrics;
-use crate::plugins::{Outcome, restore_name};
+use crate::plugins::{Alias, Exchange, Outcome, restore_name};
 use crate::zone::{SharedZone, Zone};
 
 pub(crate) const DNS_PORT: u16 = 53;
 const MAX_CONNECTIONS: usize = 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_QUERY_BYTES: usize = 4096;
+/// The most CNAMEs of templates in one response, since they may form a loop.
+const MAX_ALIASES: usize = 8;
 
 /// Where the server listens and what it is authoritative for.
 #[derive(Clone, Debug)]
@@ -68,6 +70,12 @@ struct QueryHandler {
 }
 
 /// How far a query can be resolved without an upstream server.
+enum Progress {
+    Lookup(Lookup),
+    Alias(Box<Alias>),
+}
+
+/// What the zone or a plugin has for a query.
 struct Lookup {
     verdict: Verdict,
     /// The query that the verdict is for, if it is not the client's.
@@ -132,21 +140,21 @@ async fn serve_udp(socket: Arc<UdpSocket>, handler: QueryHandler, tasks: TaskTra
         let query = &buffer[..length];
         let started = Instant::now();
         match handler.look_up(query, Transport::Udp) {
-            Lookup { verdict: Verdict::Answer(bytes), rewritten: None } => {
-                metrics::record_query(query, Transport::Udp, &bytes, started.elapsed());
+            Progress::Lookup(Lookup { verdict: Verdict::Answer(bytes), rewritten: None }) => {
+                handler.record(client, Transport::Udp, query, &bytes, started);
                 send(&socket, &bytes, client).await
             }
-            Lookup { verdict: Verdict::Ignore, .. } => {}
-            lookup => {
+            Progress::Lookup(Lookup { verdict: Verdict::Ignore, .. }) => {}
+            progress => {
                 let socket = socket.clone();
                 let handler = handler.clone();
                 let query = query.to_vec();
                 let checks = tasks.clone();
                 tasks.spawn_isolated(async move {
                     let response =
-                        handler.respond(lookup, &query, Transport::Udp, client.ip(), &checks).await;
+                        handler.respond(progress, &query, Transport::Udp, client.ip(), &checks).await;
                     if let Some(bytes) = response {
-                        metrics::record_query(&query, Transport::Udp, &bytes, started.elapsed());
+                        handler.record(client, Transport::Udp, &query, &bytes, started);
                         send(&socket, &bytes, client).await;
                     }
                 });
@@ -168,7 +176,7 @@ async fn serve_tcp(listener: Listener, handler: QueryHandler, tasks: TaskTracker
         let handler = handler.clone();
         let checks = tasks.clone();
         tasks.spawn_isolated(async move {
-            let outcome = slot.run(serve_connection(stream, client.ip(), &handler, &checks)).await;
+            let outcome = slot.run(serve_connection(stream, client, &handler, &checks)).await;
             if let Some(Err(error)) = outcome {
                 tracing::debug!(%client, %error, "connection closed");
             }
@@ -179,16 +187,16 @@ async fn serve_tcp(listener: Listener, handler: QueryHandler, tasks: TaskTracker
 /// Serves queries until the client closes the connection or is idle.
 async fn serve_connection(
     mut stream: TcpStream,
-    client: IpAddr,
+    client: SocketAddr,
     handler: &QueryHandler,
     tasks: &TaskTracker,
 ) -> std::io::Result<()> {
     while let Ok(query) = timeout(IDLE_TIMEOUT, read_frame(&mut stream)).await {
         let query = query?;
         let started = Instant::now();
-        let lookup = handler.look_up(&query, Transport::Tcp);
-        if let Some(bytes) = handler.respond(lookup, &query, Transport::Tcp, client, tasks).await {
-            metrics::record_query(&query, Transport::Tcp, &bytes, started.elapsed());
+        let progress = handler.look_up(&query, Transport::Tcp);
+        if let Some(bytes) = handler.respond(progress, &query, Transport::Tcp, client.ip(), tasks).await {
+            handler.record(client, Transport::Tcp, &query, &bytes, started);
             write_frame(&mut stream, &bytes).await?;
         }
     }
@@ -200,20 +208,73 @@ impl QueryHandler {
         self.zone.read().clone()
     }
 
+    fn record(
+        &self,
+        client: SocketAddr,
+        transport: Transport,
+        query: &[u8],
+        response: &[u8],
+        started: Instant,
+    ) {
+        let elapsed = started.elapsed();
+        metrics::record_query(query, transport, response, elapsed);
+
+        let exchange = Exchange { client, transport, query, response, elapsed };
+        if let Some(line) = self.forwarder.stub_domains().log_line(&exchange) {
+            tracing::info!("{line}");
+        }
+    }
+
     /// The rotation is random: with a counter, clients that send A and AAAA queries in pairs would never see a change.
-    fn look_up(&self, query: &[u8], transport: Transport) -> Lookup {
+    fn look_up(&self, query: &[u8], transport: Transport) -> Progress {
         let rewritten = match self.forwarder.stub_domains().apply_plugins(query, transport) {
-            Outcome::Answer(bytes) => return Lookup { verdict: Verdict::Answer(bytes), rewritten: None },
+            Outcome::Answer(bytes) => {
+                return Progress::Lookup(Lookup { verdict: Verdict::Answer(bytes), rewritten: None });
+            }
+            Outcome::Alias(alias) => return Progress::Alias(alias),
             Outcome::Rewritten(rewritten) => Some(rewritten),
             Outcome::Unchanged => None,
         };
+
         let query = rewritten.as_deref().unwrap_or(query);
-        Lookup { verdict: rotated_answer(&self.zone(), query, transport, self.entropy.u64()), rewritten }
+        let verdict = rotated_answer(&self.zone(), query, transport, self.entropy.u64());
+        Progress::Lookup(Lookup { verdict, rewritten })
     }
 
-    /// The response to the client's query. SERVFAIL if an upstream is needed and none responds, or too many queries are
-    /// in flight.
+    /// The response to the client's query. As in CoreDNS, a template's CNAME is returned whatever became of its target.
     async fn respond(
+        &self,
+        progress: Progress,
+        original: &[u8],
+        transport: Transport,
+        client: IpAddr,
+        tasks: &TaskTracker,
+    ) -> Option<Vec<u8>> {
+        let mut alias = match progress {
+            Progress::Lookup(lookup) => {
+                return self.resolve(lookup, original, transport, client, tasks).await;
+            }
+            Progress::Alias(alias) => alias,
+        };
+
+        for _ in 0..MAX_ALIASES {
+            match self.look_up(&alias.target_query, transport) {
+                Progress::Alias(next) => {
+                    alias.response.answers.extend(next.response.answers);
+                    alias.target_query = next.target_query;
+                }
+                Progress::Lookup(lookup) => {
+                    let target = self.resolve(lookup, &alias.target_query, transport, client, tasks).await;
+                    append_target(&mut alias.response, &target.unwrap_or_default());
+                    return Some(alias.response.encode(&alias.query, transport));
+                }
+            }
+        }
+        server_failure(original)
+    }
+
+    /// The response to `original`. SERVFAIL if an upstream is needed and none responds, or too many queries are in flight.
+    async fn resolve(
         &self,
         Lookup { verdict, rewritten }: Lookup,
         original: &[u8],
@@ -246,7 +307,7 @@ impl QueryHandler {
         response.or_else(|| server_failure(original))
     }
 
-    /// The response for the target of an ExternalName, which `hosts` may have.
+    /// The response for the target of an ExternalName, which `hosts` or a template may have.
     async fn resolve_target(
         &self,
         query: &[u8],
@@ -257,6 +318,7 @@ impl QueryHandler {
         let outcome = self.forwarder.stub_domains().apply_plugins(query, transport);
         match outcome {
             Outcome::Answer(bytes) => Some(bytes),
+            Outcome::Alias(alias) => Some(alias.response.encode(&alias.query, transport)),
             Outcome::Unchanged | Outcome::Rewritten(_) => {
                 self.query_upstream(query, query, transport, client, tasks).await
             }

@@ -4,7 +4,7 @@
 //! An invalid entry is skipped and reported; the others apply.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use anyhow::{Result, anyhow, bail};
@@ -12,7 +12,8 @@ use anyhow::{Result, anyhow, bail};
 use crate::answer::refusal_code;
 use crate::corefile::{self, Directive};
 use crate::message::{Query, Transport};
-use crate::plugins::{Outcome, PluginError, Plugins, is_in_zone};
+pub use crate::plugins::Route;
+use crate::plugins::{BlockContext, Exchange, Forward, Outcome, Plugins, is_in_zone};
 
 /// The ConfigMap with the keys `stubDomains` and `upstreamNameservers`.
 pub const KUBE_DNS: &str = "kube-dns";
@@ -20,55 +21,66 @@ pub const KUBE_DNS: &str = "kube-dns";
 pub const COREDNS_CUSTOM: &str = "coredns-custom";
 
 const MAX_DOMAINS: usize = 256;
-const MAX_SERVERS: usize = 15;
-/// Plugins that change no response.
-const IGNORED_PLUGINS: [&str; 5] = ["cache", "errors", "log", "loop", "reload"];
-
-/// A domain with a server block of its own.
-#[derive(Clone, Debug, Default)]
-struct Domain {
-    /// Empty if nothing is forwarded.
-    servers: Vec<SocketAddr>,
-    plugins: Arc<Plugins>,
-}
 
 /// Name servers and plugins by domain.
 #[derive(Clone, Debug, Default)]
 pub struct StubDomains {
-    /// The empty domain has the servers for all other names.
-    domains: BTreeMap<String, Domain>,
+    /// The domains with a server block of their own. The empty one has the servers for all other names.
+    domains: BTreeMap<String, Arc<Plugins>>,
     /// The plugins for the cluster's names, and those outside all of the domains.
     main: Plugins,
+    /// Whether any block has `log`.
+    has_log: bool,
     cluster_domain: String,
 }
 
 impl StubDomains {
-    /// The servers of the longest domain that contains `name`, which is in lower case without the final dot.
-    pub fn servers_for(&self, name: &str) -> Option<&[SocketAddr]> {
-        self.longest_domain(name).or(self.domains.get("")).map(|domain| domain.servers.as_slice())
+    /// Where a name goes, which is in lower case without the final dot.
+    pub fn route_for(&self, name: &str) -> Route {
+        let nowhere = Route { servers: Some(Vec::new()), ..Route::default() };
+        match self.longest_domain(name) {
+            Some(block) => block.route_for(name).cloned().unwrap_or(nowhere),
+            None => {
+                let route = self.main.route_for(name).or_else(|| self.domains.get("")?.route_for(name));
+                route.cloned().unwrap_or_default()
+            }
+        }
     }
 
-    fn longest_domain(&self, name: &str) -> Option<&Domain> {
+    fn longest_domain(&self, name: &str) -> Option<&Plugins> {
         let mut parents =
             std::iter::successors(Some(name), |name| name.split_once('.').map(|(_, parent)| parent));
-        parents.find_map(|domain| self.domains.get(domain))
+        parents.find_map(|domain| self.domains.get(domain)).map(Arc::as_ref)
     }
 
-    /// Applies the plugins of the one block that gets a query.
+    /// The plugins of the one block that gets a query.
+    fn block_of(&self, query: &Query) -> &Plugins {
+        let name = query.name.to_lowercase();
+        match self.longest_domain(&name) {
+            Some(block) if !is_in_zone(&name, &self.cluster_domain) => block,
+            _ => &self.main,
+        }
+    }
+
     pub(crate) fn apply_plugins(&self, query: &[u8], transport: Transport) -> Outcome {
-        if self.main.is_empty() && self.domains.is_empty() {
+        if !self.main.responds() && self.domains.is_empty() {
             return Outcome::Unchanged;
         }
-        let Some(query) = Query::parse(query).ok().filter(|query| refusal_code(query).is_none()) else {
-            return Outcome::Unchanged;
-        };
+        match Query::parse(query) {
+            Ok(query) if refusal_code(&query).is_none() => self.block_of(&query).apply(&query, transport),
+            _ => Outcome::Unchanged,
+        }
+    }
 
-        let name = query.name.to_lowercase();
-        let plugins = match self.longest_domain(&name) {
-            Some(domain) if !is_in_zone(&name, &self.cluster_domain) => &*domain.plugins,
-            _ => &self.main,
-        };
-        plugins.apply(&query, transport)
+    /// What the `log` of its block says about an exchange, or else that of the block for all names.
+    pub(crate) fn log_line(&self, exchange: &Exchange<'_>) -> Option<String> {
+        if !self.has_log {
+            return None;
+        }
+
+        let query = Query::parse(exchange.query).ok()?;
+        let line = self.block_of(&query).log_line(&query, exchange);
+        line.or_else(|| self.domains.get("")?.log_line(&query, exchange))
     }
 }
 
@@ -112,7 +124,8 @@ impl<'a> Parser<'a> {
 
     /// The valid entries.
     pub fn finish(self) -> StubDomains {
-        self.domains
+        let has_log = self.domains.main.logs() || self.domains.domains.values().any(|block| block.logs());
+        StubDomains { has_log, ..self.domains }
     }
 
     fn add_upstream_name_servers(&mut self, text: &str) -> Result<()> {
@@ -148,10 +161,11 @@ impl<'a> Parser<'a> {
             Err(error) => return vec![error.to_string()],
         };
 
+        let main = BlockContext { zones: &["."], is_main: true, files, own_addresses: self.own_addresses };
         let mut problems = Vec::new();
         for entry in &entries {
             if is_override {
-                if let Err(error) = self.domains.main.add(entry, true, files) {
+                if let Err(error) = self.domains.main.add(entry, &main) {
                     problems.push(format!("line {}: {error}", entry.line));
                 }
             } else if let Err(error) = self.add_server_block(entry, files) {
@@ -162,44 +176,43 @@ impl<'a> Parser<'a> {
     }
 
     fn add_server_block(&mut self, block: &Directive<'_>, files: &BTreeMap<String, String>) -> Result<()> {
+        let zones = Vec::from_iter(zones(block));
+        let context =
+            BlockContext { zones: &zones, is_main: false, files, own_addresses: self.own_addresses };
         let mut plugins = Plugins::default();
         for directive in &block.body {
-            if directive.words[0] != "forward" && !IGNORED_PLUGINS.contains(&directive.words[0]) {
-                plugins.add(directive, false, files)?;
-            }
+            plugins.add(directive, &context)?;
         }
 
-        let servers = forwarded_to(block)?;
-        if plugins.is_empty() && servers.is_none() {
-            bail!("there is no `forward`, `hosts` or `rewrite`");
+        if !plugins.responds() && !plugins.forwards() {
+            bail!("there is no `forward`, `hosts`, `rewrite` or `template`");
         }
-        if !plugins.is_empty() && zones(block).any(|zone| zone == ".") {
-            bail!("`hosts` and `rewrite` for all names belong in a key that ends in .override");
+        if plugins.responds() && zones.contains(&".") {
+            bail!("`hosts`, `rewrite` and `template` for all names belong in a key that ends in .override");
         }
 
         let plugins = Arc::new(plugins);
         let mut outcome = Ok(());
-        for zone in zones(block) {
-            outcome = outcome.and(self.insert_block(zone, servers, plugins.clone()));
+        for zone in zones {
+            outcome = outcome.and(self.insert_block(zone, plugins.clone()));
         }
         outcome
     }
 
     fn insert(&mut self, given: &str, servers: &[String]) -> Result<()> {
         let servers: Vec<&str> = servers.iter().map(String::as_str).collect();
-        self.insert_block(given, Some(&servers), Arc::default())
+        let forward =
+            Forward::to(&servers, self.own_addresses).map_err(|error| anyhow!("{given:?}: {error}"))?;
+        self.insert_block(given, Arc::new(Plugins::forwarding(forward)))
     }
 
-    fn insert_block(&mut self, given: &str, servers: Option<&[&str]>, plugins: Arc<Plugins>) -> Result<()> {
+    fn insert_block(&mut self, given: &str, plugins: Arc<Plugins>) -> Result<()> {
         let domain = given.strip_suffix('.').unwrap_or(given).to_ascii_lowercase();
         if given != "." && (domain.len() > 253 || !domain.split('.').all(is_valid_label)) {
             bail!("{given:?} is not a domain name");
         }
         if format!(".{domain}").ends_with(&format!(".{}", self.cluster_domain)) {
             bail!("{given:?} is in the cluster's own domain");
-        }
-        if servers.is_some_and(|servers| !(1..=MAX_SERVERS).contains(&servers.len())) {
-            bail!("{given:?} must have between 1 and {MAX_SERVERS} name servers");
         }
         if self.domains.domains.contains_key(&domain) {
             bail!("{given:?} is configured more than once");
@@ -208,44 +221,14 @@ impl<'a> Parser<'a> {
             bail!("there are more than {MAX_DOMAINS} domains");
         }
 
-        let servers = servers
-            .unwrap_or_default()
-            .iter()
-            .map(|server| self.parse_name_server(server))
-            .collect::<Result<_, _>>()?;
-        self.domains.domains.insert(domain, Domain { servers, plugins });
+        self.domains.domains.insert(domain, plugins);
         Ok(())
-    }
-
-    fn parse_name_server(&self, text: &str) -> Result<SocketAddr> {
-        let plain = text.trim_start_matches("dns://");
-        let server = plain.parse().or_else(|_| plain.parse().map(|address| SocketAddr::new(address, 53)));
-        match server {
-            Ok(server) if self.own_addresses.contains(&server.ip()) => {
-                bail!("{text:?} is the cluster DNS itself")
-            }
-            Ok(server) if server.port() != 0 => Ok(server),
-            _ => bail!("{text:?} is not an IP address with an optional port"),
-        }
     }
 }
 
 fn is_valid_label(label: &str) -> bool {
     (1..64).contains(&label.len())
         && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
-}
-
-/// The servers of a block's `forward`, which must be for all names of the block.
-fn forwarded_to<'a>(block: &'a Directive<'a>) -> Result<Option<&'a [&'a str]>, PluginError> {
-    let is_whole_block = |from: &str| from == "." || zones(block).all(|zone| zone == from);
-    let forwards: Vec<_> = block.body.iter().filter(|directive| directive.words[0] == "forward").collect();
-    match forwards[..] {
-        [] => Ok(None),
-        [only] if only.body.is_empty() && only.words.get(1).is_some_and(|from| is_whole_block(from)) => {
-            Ok(Some(&only.words[2..]))
-        }
-        _ => Err(PluginError::Invalid("only one `forward . ADDRESS...` without options is supported")),
-    }
 }
 
 fn zones<'a>(block: &'a Directive<'a>) -> impl Iterator<Item = &'a str> {
@@ -267,7 +250,7 @@ mod tests {
     }
 
     fn servers(domains: &StubDomains, name: &str) -> String {
-        let servers = domains.servers_for(name).unwrap_or_default();
+        let servers = domains.route_for(name).servers.unwrap_or_default();
         servers.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 
@@ -287,13 +270,48 @@ mod tests {
     #[test]
     fn forward_blocks_of_a_corefile_apply_and_others_are_reported() {
         let text = "a.example:53 b.example { # office\n errors\n cache 30 {\n prefetch 2\n }\n forward . 192.0.2.1\n}\n\
-                    c.example {\n template IN A {\n rcode NXDOMAIN\n }\n}\nd.example { forward . 192.0.2.2 }\n";
+                    c.example {\n acl IN A {\n rcode NXDOMAIN\n }\n}\nd.example { forward . 192.0.2.2 }\n";
         let (domains, problems) = parse(COREDNS_CUSTOM, "x.server", text);
         let found = ["a.example", "b.example", "c.example", "d.example"].map(|name| servers(&domains, name));
         assert_eq!(found, ["192.0.2.1:53", "192.0.2.1:53", "", "192.0.2.2:53"]);
         assert_eq!(
             problems,
-            ["x.server: block at line 8: the plugin \"template\" is not supported; it needs CoreDNS"]
+            ["x.server: block at line 8: the plugin \"acl\" is not supported; it needs CoreDNS"]
+        );
+    }
+
+    #[test]
+    fn an_override_forwards_zones_in_order_and_leaves_the_rest_to_the_node() {
+        let text = "forward corp.example 192.0.2.1 {\n except www.corp.example\n force_tcp\n policy sequential\n}\n\
+                    forward example /etc/resolv.conf\nforward . 192.0.2.2";
+        let (domains, problems) = parse(COREDNS_CUSTOM, "x.override", text);
+        assert_eq!(problems, [""; 0]);
+
+        assert_eq!(servers(&domains, "a.corp.example"), "192.0.2.1:53");
+        assert!(domains.route_for("a.corp.example").is_tcp_only);
+        assert_eq!(domains.route_for("www.corp.example"), Route::default());
+        assert_eq!(servers(&domains, "a.test"), "192.0.2.2:53");
+    }
+
+    #[test]
+    fn a_log_has_the_lines_of_coredns_for_its_zones_and_classes() {
+        let query = [&[0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], b"\x01A\x04test\0\0\x01\0\x01"].concat();
+        let response = [&[0, 7, 0x81, 0x83][..], &query[4..]].concat();
+        let exchange = Exchange {
+            client: ([10, 42, 0, 5], 4000).into(),
+            transport: Transport::Udp,
+            query: &query,
+            response: &response,
+            elapsed: std::time::Duration::from_millis(2),
+        };
+        let line = |text| parse(COREDNS_CUSTOM, "x.override", text).0.log_line(&exchange);
+
+        let common = r#"10.42.0.5:4000 - 7 "A IN a.test. udp 24 false 512" NXDOMAIN qr,rd,ra 24 0.002s"#;
+        assert_eq!(line("log").as_deref(), Some(common));
+        assert_eq!(line("log test \"{name} {x}\" {\n class denial\n}").as_deref(), Some("a.test. {x}"));
+        assert_eq!(
+            [line(""), line("log example"), line("log . {\n class success error\n}")],
+            [None, None, None]
         );
     }
 
@@ -309,7 +327,11 @@ mod tests {
             (KUBE_DNS, "upstreamNameservers", r#"["10.43.0.10"]"#, "the cluster DNS itself"),
             (KUBE_DNS, "federations", "{}", "only stubDomains and upstreamNameservers"),
             (COREDNS_CUSTOM, "x.conf", "log", "only keys that end in .server or .override"),
-            (COREDNS_CUSTOM, "x.override", "\nlog", "line 2: the plugin \"log\" is not supported"),
+            (COREDNS_CUSTOM, "x.override", "\nfile a", "line 2: the plugin \"file\" is not supported"),
+            (COREDNS_CUSTOM, "x.override", "template IN A {\n match a\n}", "needs `fallthrough`"),
+            (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"a A b\"\n}", "line 2: expected `NAME"),
+            (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"{{ if 1 }}\"\n}", "only .Name"),
+            (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"a\n}", "does not end on this line"),
             (COREDNS_CUSTOM, "x.override", "rewrite type ANY HINFO", "only `rewrite"),
             (COREDNS_CUSTOM, "x.override", "rewrite name regex ( a", "not a valid regular expression"),
             (COREDNS_CUSTOM, "x.override", "rewrite name regex a{999}{999} a", "too large"),
@@ -319,11 +341,11 @@ mod tests {
             (COREDNS_CUSTOM, "x.server", "a {\n forward . 192.0.2.1", "no complete block"),
             (COREDNS_CUSTOM, "x.server", "}", "line 1: unexpected `}`"),
             (COREDNS_CUSTOM, "x.server", "a {\n forward . tls://192.0.2.1\n}", "is not an IP address"),
-            (COREDNS_CUSTOM, "x.server", "a {\n forward . 192.0.2.1 {\n force_tcp\n }\n}", "without options"),
+            (COREDNS_CUSTOM, "x.server", "a {\n forward . 192.0.2.1 {\n tls\n }\n}", "option \"tls\""),
         ] {
             let (domains, problems) = parse(name, key, text);
             assert!(
-                domains.domains.is_empty() && domains.main.is_empty() && problems[0].contains(expected),
+                domains.domains.is_empty() && !domains.main.responds() && problems[0].contains(expected),
                 "{text}: {problems:?}"
             );
         }

@@ -137,7 +137,8 @@ pub fn root_query([high, low]: [u8; 2]) -> [u8; 17] {
     [high, low, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1]
 }
 
-fn read_u16(message: &[u8], at: usize) -> Option<u16> {
+/// The number at an offset of a message.
+pub fn read_u16(message: &[u8], at: usize) -> Option<u16> {
     message.get(at..)?.first_chunk().copied().map(u16::from_be_bytes)
 }
 

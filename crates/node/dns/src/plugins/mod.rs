@@ -1,20 +1,37 @@
-//! CoreDNS's `rewrite name` and `hosts`, which act on a query in that order, before the zone and forwarding. Pure.
+//! CoreDNS's `log`, `rewrite name`, `template` and `hosts`, which act on a query in that order, before the zone, and its
+//! `forward`, which comes after. Pure.
 
+mod forward;
 mod hosts;
+mod log;
+mod pattern;
+mod record_text;
 mod rewrite;
+mod template;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use simple_dns::Packet;
 
+pub(crate) use self::forward::Forward;
+pub use self::forward::Route;
 use self::hosts::Hosts;
+pub(crate) use self::log::Exchange;
+use self::log::Log;
 use self::rewrite::Rewrite;
+use self::template::Template;
 use crate::corefile::Directive;
-use crate::message::{Name, Query, Response, ResponseCode, Transport};
+use crate::message::{Name, Query, RecordData, Response, ResponseCode, Transport, record_type};
 
-/// The most `rewrite` rules of a block. Each query tries them in turn.
-const MAX_REWRITES: usize = 256;
-const MAX_HOSTS_PLUGINS: usize = 16;
+/// The most `rewrite` rules of a block, and the most of `forward`. Each query tries them in turn.
+const MAX_RULES: usize = 256;
+const MAX_TEMPLATES: usize = 64;
+/// The most `hosts` of a block, and the most of `log`.
+const MAX_PLUGINS: usize = 16;
+/// Plugins that change no response, or whose work the server does anyway.
+const IGNORED_PLUGINS: [&str; 9] =
+    ["cache", "debug", "errors", "health", "loadbalance", "loop", "prometheus", "ready", "reload"];
 
 /// Why a plugin's line cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -27,15 +44,39 @@ pub(crate) enum PluginError {
     HostsLine(usize),
     #[error("hosts: cannot read {0:?}; list the addresses inline, or in a key of this ConfigMap")]
     HostsFile(String),
-    #[error("rewrite: {0:?} is not a valid regular expression, or is too large")]
+    #[error("{0:?} is not a valid regular expression, or is too large")]
     Pattern(String),
+    #[error("template: line {0}: {1}")]
+    Template(usize, &'static str),
+    #[error("forward: the option {0:?} is not supported; it needs CoreDNS")]
+    ForwardOption(String),
+    #[error("{0:?} is not an IP address with an optional port")]
+    NameServer(String),
+    #[error("{0:?} is the cluster DNS itself")]
+    OwnAddress(String),
+    #[error("a block may have {1} of the plugin {0}")]
+    TooMany(&'static str, usize),
+}
+
+/// What the plugins of a block are parsed with.
+pub(crate) struct BlockContext<'a> {
+    pub zones: &'a [&'a str],
+    /// Whether it is the block that has the cluster's names.
+    pub is_main: bool,
+    /// The ConfigMap's data.
+    pub files: &'a BTreeMap<String, String>,
+    /// Those of the cluster DNS.
+    pub own_addresses: &'a [IpAddr],
 }
 
 /// The plugins of one server block.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Plugins {
+    logs: Vec<Log>,
     rewrites: Vec<Rewrite>,
+    templates: Vec<Template>,
     hosts: Vec<Hosts>,
+    forwards: Vec<Forward>,
 }
 
 /// What the plugins make of a query.
@@ -45,46 +86,84 @@ pub(crate) enum Outcome {
     Answer(Vec<u8>),
     /// Resolve this query instead, and pass its response to [`restore_name`].
     Rewritten(Vec<u8>),
+    Alias(Box<Alias>),
+}
+
+/// A response that ends in a CNAME, and still lacks the addresses of its target.
+pub(crate) struct Alias {
+    pub query: Query,
+    pub response: Response,
+    pub target_query: Vec<u8>,
+}
+
+fn push_limited<T>(
+    list: &mut Vec<T>,
+    plugin: T,
+    name: &'static str,
+    limit: usize,
+) -> Result<(), PluginError> {
+    if list.len() == limit {
+        return Err(PluginError::TooMany(name, limit));
+    }
+    list.push(plugin);
+    Ok(())
 }
 
 impl Plugins {
-    pub fn is_empty(&self) -> bool {
-        self.rewrites.is_empty() && self.hosts.is_empty()
+    pub fn forwarding(forward: Forward) -> Self {
+        Self { forwards: vec![forward], ..Self::default() }
     }
 
-    /// Adds a plugin of a server block, or with `is_main` of the block that has the cluster's names. `files` is the
-    /// ConfigMap's data.
-    pub fn add(
-        &mut self,
-        directive: &Directive<'_>,
-        is_main: bool,
-        files: &BTreeMap<String, String>,
-    ) -> Result<(), PluginError> {
+    /// Whether one of them responds to queries or changes them.
+    pub fn responds(&self) -> bool {
+        !(self.rewrites.is_empty() && self.templates.is_empty() && self.hosts.is_empty())
+    }
+
+    pub fn forwards(&self) -> bool {
+        !self.forwards.is_empty()
+    }
+
+    pub fn logs(&self) -> bool {
+        !self.logs.is_empty()
+    }
+
+    pub fn add(&mut self, directive: &Directive<'_>, block: &BlockContext<'_>) -> Result<(), PluginError> {
         match directive.words[0] {
-            "rewrite" if self.rewrites.len() == MAX_REWRITES => {
-                return Err(PluginError::Invalid("there are more than 256 rewrite rules"));
-            }
-            "rewrite" => self.rewrites.push(Rewrite::parse(directive)?),
-            "hosts" if self.hosts.len() == MAX_HOSTS_PLUGINS => {
-                return Err(PluginError::Invalid("there are more than 16 hosts plugins"));
+            "log" => push_limited(&mut self.logs, Log::parse(directive)?, "log", MAX_PLUGINS),
+            "rewrite" => push_limited(&mut self.rewrites, Rewrite::parse(directive)?, "rewrite", MAX_RULES),
+            "template" => {
+                let template = Template::parse(directive, block.zones)?;
+                if block.is_main && template.fails_other_names() {
+                    return Err(PluginError::Invalid(
+                        "template needs `fallthrough` or a zone here, or no other name would resolve",
+                    ));
+                }
+                push_limited(&mut self.templates, template, "template", MAX_TEMPLATES)
             }
             "hosts" => {
-                let hosts = Hosts::parse(directive, files)?;
-                if is_main && hosts.takes_all_names() {
+                let hosts = Hosts::parse(directive, block.files)?;
+                if block.is_main && hosts.takes_all_names() {
                     return Err(PluginError::Invalid(
                         "hosts needs `fallthrough` here, or no other name would resolve",
                     ));
                 }
-                self.hosts.push(hosts);
+                push_limited(&mut self.hosts, hosts, "hosts", MAX_PLUGINS)
             }
-            other => return Err(PluginError::Unsupported(other.to_owned())),
+            "forward" => {
+                let forward = Forward::parse(directive, block.own_addresses)?;
+                push_limited(&mut self.forwards, forward, "forward", MAX_RULES)
+            }
+            other if IGNORED_PLUGINS.contains(&other) => Ok(()),
+            other => Err(PluginError::Unsupported(other.to_owned())),
         }
-        Ok(())
     }
 
     pub fn apply(&self, query: &Query, transport: Transport) -> Outcome {
         let original = query.name.to_lowercase();
         let name = rewrite::apply(&self.rewrites, &original);
+        if let Some(response) = self.templates.iter().find_map(|template| template.respond(query, &name)) {
+            return answer_or_alias(query, response, transport);
+        }
         if let Some(response) = self.hosts.iter().find_map(|hosts| hosts.respond(query, &name)) {
             return Outcome::Answer(response.encode(query, transport));
         }
@@ -96,6 +175,29 @@ impl Plugins {
             Some(name) => Outcome::Rewritten(query.encode_for(&name)),
             None => Outcome::Answer(Response::error(ResponseCode::ServerFailure).encode(query, transport)),
         }
+    }
+
+    /// That of the first `forward` for a normalized name.
+    pub fn route_for(&self, name: &str) -> Option<&Route> {
+        self.forwards.iter().find(|forward| forward.covers(name)).map(|forward| &forward.route)
+    }
+
+    /// The line of the first `log` for the query's name.
+    pub fn log_line(&self, query: &Query, exchange: &Exchange<'_>) -> Option<String> {
+        let name = query.name.to_lowercase();
+        self.logs.iter().find(|log| log.covers(&name))?.line(query, exchange)
+    }
+}
+
+/// Resolvers in pods do not follow a CNAME themselves.
+fn answer_or_alias(query: &Query, response: Response, transport: Transport) -> Outcome {
+    let asks_for_address = matches!(query.record_type, record_type::A | record_type::AAAA);
+    match response.answers.last().map(|record| &record.data) {
+        Some(RecordData::Cname(target)) if asks_for_address => {
+            let target_query = query.encode_for(target);
+            Outcome::Alias(Box::new(Alias { query: query.clone(), response, target_query }))
+        }
+        _ => Outcome::Answer(response.encode(query, transport)),
     }
 }
 

@@ -1,12 +1,10 @@
 //! The `rewrite name` plugin: a query for one name is answered with the records of another. Pure.
 
-use regex_automata::nfa::thompson::{self, pikevm::PikeVM};
+use regex_automata::nfa::thompson::pikevm::PikeVM;
 
-use super::{PluginError, normalize};
+use super::{PluginError, normalize, pattern};
 use crate::corefile::Directive;
 
-/// Bounds the memory of a regular expression, and the time that it takes for each query.
-const MAX_PATTERN_BYTES: usize = 64 << 10;
 /// Longer than any name. Rules that follow each other could otherwise multiply its length without bound.
 const MAX_NAME_BYTES: usize = 255;
 const USAGE: &str = "only `rewrite [stop|continue] name [exact|prefix|suffix|substring|regex] FROM TO` is supported, \
@@ -50,16 +48,14 @@ impl Rewrite {
             ["name", "prefix", from, to] => (Match::Prefix, from, to),
             ["name", "suffix", from, to] => (Match::Suffix, from, to),
             ["name", "substring", from, to] => (Match::Substring, from, to),
-            ["name", "regex", from, to] => {
-                (Match::Regex(Box::new(compile(from.trim_matches('"'))?)), from, to)
-            }
+            ["name", "regex", from, to] => (Match::Regex(Box::new(pattern::compile(from)?)), from, to),
             _ => return Err(PluginError::Invalid(USAGE)),
         };
         if to.len() > MAX_NAME_BYTES {
             return Err(PluginError::Invalid("rewrite: the new name is longer than 255 bytes"));
         }
 
-        let with_dot = |name: &str| format!("{}.", normalize(name.trim_matches('"')));
+        let with_dot = |name: &str| format!("{}.", normalize(name));
         Ok(Self { kind, from: with_dot(from), to: with_dot(to), continues })
     }
 
@@ -77,9 +73,7 @@ impl Rewrite {
 
 /// Replaces each `{N}` in `template` with that group of the match. `None` if `name` does not match.
 fn expand_captures(pattern: &PikeVM, name: &str, template: &str) -> Option<String> {
-    let mut captures = pattern.create_captures();
-    pattern.captures(&mut pattern.create_cache(), name, &mut captures);
-    captures.get_match()?;
+    let captures = pattern::find(pattern, name)?;
 
     let mut rewritten = template.to_owned();
     for (number, span) in captures.iter().enumerate() {
@@ -89,17 +83,6 @@ fn expand_captures(pattern: &PikeVM, name: &str, template: &str) -> Option<Strin
         }
     }
     Some(rewritten)
-}
-
-fn compile(pattern: &str) -> Result<PikeVM, PluginError> {
-    // Names are ASCII, and Unicode classes are large.
-    let syntax = regex_automata::util::syntax::Config::new().unicode(false).utf8(false);
-    let limits = thompson::Config::new().utf8(false).nfa_size_limit(Some(MAX_PATTERN_BYTES));
-    let compiled = PikeVM::builder()
-        .syntax(syntax)
-        .thompson(limits)
-        .build(&api_machinery::go_regexp::translate(pattern));
-    compiled.map_err(|_| PluginError::Pattern(pattern.to_owned()))
 }
 
 /// A normalized name after the rules.

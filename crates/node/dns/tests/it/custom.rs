@@ -1,11 +1,11 @@
-//! `hosts` and `rewrite` from `coredns-custom`, as clients see them.
+//! `hosts`, `rewrite` and `template` from `coredns-custom`, as clients see them.
 
 use dns::forward::Forwarder;
 use dns::stub_domains::{COREDNS_CUSTOM, Parser};
 
 use super::*;
 
-const OVERRIDE: &str = r"
+const OVERRIDE: &str = r#"
 rewrite name Login.test web.shop.svc.cluster.local
 rewrite name outside.test example.org
 rewrite name prefix pre nas
@@ -21,12 +21,30 @@ hosts /etc/coredns/custom/lan.hosts {
   192.0.2.9 mx.example.org
   fallthrough
 }
-";
+template IN A apps.test {
+  match ^ip-(?P<last>[0-9]+)[.]apps[.]test[.]$
+  answer "{{ .Name }} 60 IN A 192.0.2.{{ .Group.last }}" # one address for each name
+  fallthrough
+}
+template IN A apps.test {
+  answer "{{ .Name }} 60 IN A 192.0.2.80"
+}
+template IN ANY ingress.test {
+  match "^(.*)\.ingress\.test\.$"
+  answer "{{ .Name }} IN CNAME {{ index .Match 1 }}.shop.svc.cluster.local."
+}
+template IN A loop.test {
+  answer "{{ .Name }} CNAME loop.test."
+}
+template ANY ANY blocked.test {
+  rcode NXDOMAIN
+}
+"#;
 const SERVER: &str =
     "home.test:53 {\r\n  hosts {\r\n    192.0.2.5 nas.home.test\r\n    2001:db8::5 six.home.test\r\n  }\r\n}";
 
 #[tokio::test]
-async fn hosts_and_rewrites_apply_and_responses_have_the_clients_name() {
+async fn plugins_apply_and_responses_have_the_clients_name() {
     let tasks = TaskTracker::new();
     let stop = CancellationToken::new();
     let data =
@@ -57,6 +75,13 @@ async fn hosts_and_rewrites_apply_and_responses_have_the_clients_name() {
         ("alias.re.test", "NoError = web.shop.svc.cluster.local 10.43.0.9"),
         ("mail.shop.svc.cluster.local", "NoError = mx.example.org 192.0.2.9"),
         ("web.shop.svc.cluster.local", "NoError 10.43.0.9"),
+        ("IP-7.apps.test", "NoError 192.0.2.7"),
+        ("ip-700.apps.test", "ServerFailure"),
+        ("a.b.apps.test", "NoError 192.0.2.80"),
+        ("web.ingress.test", "NoError = web.shop.svc.cluster.local 10.43.0.9"),
+        ("ingress.test", "ServerFailure"),
+        ("loop.test", "ServerFailure"),
+        ("ads.blocked.test", "NameError"),
         ("example.org", "NoError 192.0.2.1"),
     ] {
         let query = query(name, Some(1232));

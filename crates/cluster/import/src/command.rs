@@ -10,12 +10,12 @@ use serde_json::Value;
 use settings::{config_file, time_zone};
 
 use crate::concerns::Concern;
-use crate::configuration::Configuration;
 use crate::copy::{self, ClusterCopy, ReadOptions, Secrets};
 use crate::cron_zone::{Candidates, OldServer};
-use crate::machine::{K3S_DATA_DIR, K3S_REGISTRIES, Locations, Machine};
+use crate::machine::{K3S_DATA_DIR, Locations, Machine};
 use crate::plan::{self, Plan};
 use crate::report::{self, Report};
+use crate::server_start::{self, CheckSettings};
 use crate::target::Target;
 use crate::{arguments, cron_zone, k3s_uninstall};
 
@@ -57,15 +57,6 @@ fn parse_time_zone(name: &str) -> Result<String> {
 /// Starts the result of a plan in memory, and compares it with the old cluster.
 pub type Rehearse = fn(&ClusterCopy, &Plan) -> LocalBoxFuture<'static, Result<Vec<Concern>>>;
 
-/// Where the first server will run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ServerMachine {
-    /// Beside the import, with the files and addresses that it sees.
-    This,
-    /// Elsewhere.
-    Other,
-}
-
 /// What the command needs of the layers above this crate.
 pub struct Dependencies {
     /// A client of the old cluster.
@@ -73,7 +64,7 @@ pub struct Dependencies {
     /// Skiff's commands and flags.
     pub program: Command,
     /// Validates a server's flags, and the files that they name.
-    pub check_settings: fn(&[String], ServerMachine) -> Result<()>,
+    pub check_settings: CheckSettings,
     /// For a dry run.
     pub rehearse: Rehearse,
 }
@@ -125,19 +116,15 @@ pub async fn run(flags: ImportFlags, dependencies: Dependencies) -> Result<()> {
     let first_server = report::find_first_server(&copy.objects, &hostname);
     let mut machine = read_machine(&first_server, &flags.data_dir);
     // The settings of an agent, or of a workstation's own k3s, must not end up in a server's.
-    if report::is_elsewhere(&first_server, &hostname) {
+    machine.is_first_server = !report::is_elsewhere(&first_server, &hostname);
+    if !machine.is_first_server {
         machine.has_k3s = false;
         machine.k3s_arguments.clear();
     }
     let unknown_zone = keep_cron_hours(&mut plan, &flags, &first_server, &machine)?;
     let mut report = Report::new(&copy, &plan, &first_server, &machine, &dependencies.program)?;
     report.concerns.extend(unknown_zone);
-    report.concerns.extend(check_settings(
-        &report.configurations[0],
-        &machine,
-        &flags.data_dir,
-        &dependencies,
-    ));
+    server_start::check(&mut report, &machine, &flags.data_dir, dependencies.check_settings).await;
 
     if !flags.dry_run {
         report.unchecked.push("Whether every workload starts; --dry-run rehearses that.".to_owned());
@@ -220,44 +207,6 @@ fn read_machine(first_server: &Value, data_dir: &Path) -> Machine {
         skiff_data_dir: data_dir,
         skiff_config: Path::new(config.as_deref().unwrap_or(config_file::DEFAULT_FILE.as_ref())),
     })
-}
-
-fn check_settings(
-    first_server: &Configuration,
-    machine: &Machine,
-    data_dir: &Path,
-    dependencies: &Dependencies,
-) -> Option<Concern> {
-    let place = if machine.has_k3s { ServerMachine::This } else { ServerMachine::Other };
-    let mut words = Vec::new();
-    for (key, values) in &first_server.settings {
-        // S3 lacks its secret keys, which the user has yet to copy.
-        let is_checked =
-            key.ends_with("-arg") || (place == ServerMachine::This && !key.starts_with("etcd-s3"));
-        if is_checked {
-            words.extend(values.iter().map(|value| format!("--{key}={value}")));
-        }
-    }
-
-    if place == ServerMachine::This {
-        words.push(format!(
-            "--data-dir={}",
-            std::path::absolute(data_dir).as_deref().unwrap_or(data_dir).display()
-        ));
-        if machine.lacks_registries && !first_server.settings.contains_key("private-registry") {
-            words.push(format!("--private-registry=/{K3S_REGISTRIES}"));
-        }
-    }
-    if words.is_empty() {
-        return None;
-    }
-
-    let error = (dependencies.check_settings)(&words, place).err()?;
-    let error = format!("{error:#}").replace('\n', "; ");
-    Some(Concern::new(
-        format!("With k3s's flags, a server would not start on this machine: {error}."),
-        "Correct or remove that entry of the configuration, and run skiff check-config.",
-    ))
 }
 
 /// A newer Kubernetes has fields that would be dropped.

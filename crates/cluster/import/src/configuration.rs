@@ -20,6 +20,8 @@ const SECRET: [&str; 3] = ["etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-
 pub struct Configuration {
     /// Empty if the cluster shows no server.
     pub node: String,
+    /// `server` or `agent`.
+    pub role: String,
     pub settings: Settings,
     /// Each flag that Skiff refuses or ignores, with the reason.
     pub unsupported: Vec<(String, String)>,
@@ -35,8 +37,11 @@ impl Configuration {
         from_files: &[Argument],
         required: &[Argument],
     ) -> Configuration {
-        let mut configuration =
-            Configuration { node: meta::name(node).to_owned(), ..Configuration::default() };
+        let mut configuration = Configuration {
+            node: meta::name(node).to_owned(),
+            role: role.get_name().to_owned(),
+            ..Configuration::default()
+        };
         let recorded = arguments::of_node(node);
         for argument in from_files {
             if arguments::value(&recorded, &argument.name).is_none() {

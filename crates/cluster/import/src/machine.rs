@@ -61,6 +61,8 @@ pub struct UncopiedFiles {
 #[derive(Default)]
 pub struct Machine {
     pub has_k3s: bool,
+    /// False if k3s has recorded that the first server is another machine.
+    pub is_first_server: bool,
     /// From k3s's `config.yaml` and environment files.
     pub k3s_arguments: Vec<Argument>,
     /// `TZ` in k3s's environment files.
@@ -83,8 +85,8 @@ impl Machine {
         let mut machine = Machine {
             has_k3s: locations.k3s_data_dir.is_present() || root.join("etc/rancher/k3s").is_present(),
             skiff_config: locations.skiff_config.to_owned(),
-            lacks_registries: root.join(K3S_REGISTRIES).is_present()
-                && !root.join(SKIFF_REGISTRIES).is_present(),
+            lacks_registries: may_exist(&root.join(K3S_REGISTRIES))
+                && !may_exist(&root.join(SKIFF_REGISTRIES)),
             ..Machine::default()
         };
 
@@ -168,6 +170,11 @@ impl Machine {
         }
         Ok(())
     }
+}
+
+/// A file in a directory that this user may not enter is not known to be missing.
+fn may_exist(path: &Path) -> bool {
+    !path.lstat().is_err_and(|error| error.kind() == ErrorKind::NotFound)
 }
 
 /// The assignments of an environment file, which may be missing.

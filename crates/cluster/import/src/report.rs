@@ -18,6 +18,8 @@ pub struct Report {
     pub configurations: Vec<Configuration>,
     pub lost_encryption: Vec<Concern>,
     pub concerns: Vec<Concern>,
+    /// What the first server would log about its settings.
+    pub start_warnings: Vec<String>,
     /// What was not looked at.
     pub unchecked: Vec<String>,
 }
@@ -70,12 +72,9 @@ impl Report {
         concerns.extend(machines::check_settings(&configurations, machine));
         concerns.extend(machines::check_files(machine));
 
-        let mut unchecked = machine.unreadable.clone();
+        let mut unchecked = list_unchecked_settings(&configurations, machine);
         if !arguments::is_k3s(first_server) {
             unchecked.push("The flags of the old servers, which only k3s records.".to_owned());
-        }
-        if !machine.has_k3s || configurations.len() > 1 {
-            unchecked.push("The files and the environment on other machines than this one.".to_owned());
         }
         unchecked.push(
             "Whether every image can still be pulled, and whether the applications survive a restart."
@@ -83,7 +82,7 @@ impl Report {
         );
 
         let lost_encryption = machines::lost_encryption(&configurations[0], machine);
-        Ok(Report { configurations, lost_encryption, concerns, unchecked })
+        Ok(Report { configurations, lost_encryption, concerns, start_warnings: Vec::new(), unchecked })
     }
 
     pub fn print(&self, copy: &ClusterCopy, plan: &Plan, names_objects: bool) {
@@ -98,6 +97,13 @@ impl Report {
         }
         if self.lost_encryption.is_empty() && self.concerns.is_empty() {
             println!("  Nothing was found.");
+        }
+
+        if !self.start_warnings.is_empty() {
+            println!("\nThe first server would warn:");
+        }
+        for warning in &self.start_warnings {
+            println!("  {}", escape(warning));
         }
 
         println!("\nNot checked:");
@@ -137,6 +143,28 @@ impl Report {
         }
         Ok(())
     }
+}
+
+/// The settings and files that this process cannot validate.
+fn list_unchecked_settings(configurations: &[Configuration], machine: &Machine) -> Vec<String> {
+    let mut unchecked = Vec::new();
+    let others = &configurations[usize::from(machine.is_first_server)..];
+    for role in ["server", "agent"] {
+        let nodes = others.iter().filter(|other| other.role == role).map(|other| other.node.clone());
+        if let Some(Concern { problem, remedy }) = Concern::about(
+            &Vec::from_iter(nodes),
+            "The settings, files and environment on",
+            &format!("With its config.yaml in place, run there: skiff check-config --before-import {role}"),
+        ) {
+            unchecked.push(format!("{problem} {remedy}"));
+        }
+    }
+
+    if configurations[0].settings.contains_key("etcd-s3") && !machine.skiff_settings.contains_key("etcd-s3") {
+        unchecked
+            .push("The etcd-s3 settings and their files, until Skiff's config.yaml has them.".to_owned());
+    }
+    unchecked
 }
 
 /// The flags that the imported objects need, as they are typed.

@@ -232,6 +232,7 @@ fn each_machine_gets_its_flags_without_secrets_and_without_the_old_cluster() {
     );
     assert!(second.settings.contains_key("enable") && !agent.settings.contains_key("enable"));
     assert!(report.lost_encryption[0].problem.starts_with("Pod traffic would lose its encryption"));
+    assert!(report.unchecked[1].contains("on: c.") && report.unchecked[1].ends_with("--before-import agent"));
     assert_concerns(
         &report,
         &["--selinux is left out on: b", "etcd-s3-secret-key", "server/audit.yaml", "lacks settings"],

@@ -13,9 +13,15 @@ use crate::{
     cgroups, firewall, kernel, names, packet_rules, ports, privileges, programs, ranges, shared_host,
 };
 
+const PORTS: &str = "ports";
+const RANGES: &str = "ranges";
+
 /// Flags of `skiff check-config`.
 #[derive(Args, Clone, Debug)]
 pub struct CheckConfigFlags {
+    /// Skip the ports and address ranges, which the old cluster of a move still holds
+    #[arg(long)]
+    pub before_import: bool,
     /// `server` (the default) or `agent`, and the flags of that command; its configuration file is read too
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "COMMAND")]
     command: Vec<OsString>,
@@ -39,23 +45,34 @@ async fn run_checks(setup: &Setup) -> Vec<(&'static str, Vec<Finding>)> {
     if let Some(node) = &setup.node {
         topics.extend([("kernel", kernel::check(setup, node)), ("cgroups", cgroups::check())]);
     }
-    topics.extend([("ports", ports::check(setup)), ("names", names), ("firewall", firewall)]);
+    topics.extend([(PORTS, ports::check(setup)), ("names", names), ("firewall", firewall)]);
     if let Some(node) = &setup.node {
-        topics.extend([("ranges", ranges::check(node).await), ("host", shared_host::check(node))]);
+        topics.extend([(RANGES, ranges::check(node).await), ("host", shared_host::check(node))]);
     }
     topics
 }
 
 /// Prints every finding. `settings` is the result of validating the flags, as a start does, and `files` has the
-/// damaged ones of the data directory.
+/// damaged ones of the data directory. `before_import` says that another cluster still runs here.
 ///
 /// # Errors
 /// A check failed.
-pub async fn check_config(setup: &Setup, settings: Vec<Finding>, files: Vec<Finding>) -> Result<()> {
+pub async fn check_config(
+    setup: &Setup,
+    settings: Vec<Finding>,
+    files: Vec<Finding>,
+    before_import: bool,
+) -> Result<()> {
     let role = if setup.api_server.is_some() { "server" } else { "agent" };
 
     let mut topics = vec![("settings", settings), ("files", files)];
-    topics.extend(run_checks(setup).await);
+    for (topic, findings) in run_checks(setup).await {
+        if before_import && [PORTS, RANGES].contains(&topic) {
+            topics.push((topic, vec![Finding::unknown("not checked while the old cluster runs")]));
+        } else {
+            topics.push((topic, findings));
+        }
+    }
     // A start leaves these to the node's self-test.
     if let Some(node) = &setup.node {
         let mut trials = packet_rules::try_packet_rules(node).await;

@@ -55,8 +55,7 @@ pub async fn run(mut flags: AgentFlags, shutdown: CancellationToken) -> Result<(
         saved_pods::erase(&flags.node.data_dir);
     }
     check_component_args(&flags.node)?;
-    let has_external_runtime = flags.node.container_runtime_endpoint.is_some();
-    flags.node.registries.check(&flags.node.data_dir, has_external_runtime).await?;
+    flags.node.check_registries().await?;
 
     let running = shutdown.child_token();
     let base = BaseContext::new(&running);

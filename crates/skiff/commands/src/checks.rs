@@ -1,10 +1,15 @@
 //! `skiff check-config`, and the flags that the checks of the machine depend on.
 
-use anyhow::Result;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, ensure};
 use clap::Parser;
+use data_dir::admin_kubeconfig;
+use data_dir::layout::ADMIN_KUBECONFIG;
 use kube_proxy::ProxyMode;
 use kubelet::config::RuntimeKind;
 use kubelet::config::eviction::Signal;
+use offload::PathExt;
 use pod_network::Mode;
 use preflight::{CheckConfigFlags, Finding, Node, Runtime, Setup};
 use settings::problems::Problems;
@@ -18,41 +23,31 @@ const CORRECT: &str = "Correct the flag or the configuration file.";
 
 pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     let (line, sources) = validation::stock_command_line(flags.command_line().into_iter());
+    let before_import = flags.before_import;
 
     let (validation, mut setup, mut files, node, choice) = match Flags::parse_from(line.words).command {
         Command::Server(mut flags) => {
             let choice = choose_pod_network(&mut flags).await;
-            let ha =
-                managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
+            let validation = validate_server(&flags).await;
             // No failure, since the start fetches what is missing.
-            if ha.is_ok()
+            if validation.is_ok()
                 && flags.ha.etcd_image.is_none()
                 && let Err(error) = managed_etcd::command::check_program(&flags.node.data_dir).await
             {
                 tracing::warn!("{error:#}");
             }
-            (
-                ha.and_then(|()| server::validate(&flags)),
-                flags.setup()?,
-                damaged_files::of_server(&flags),
-                flags.node,
-                choice,
-            )
+            (validation, flags.setup()?, damaged_files::of_server(&flags), flags.node, choice)
         }
         Command::Agent(mut flags) => {
-            let knows_cidrs = agent::validate(&mut flags);
-            let setup = flags.setup(matches!(knows_cidrs, Ok(true)))?;
-            (knows_cidrs.map(drop), setup, damaged_files::of_agent(&flags), flags.node, Ok(Choice::Settled))
+            let mut problems = Problems::default();
+            let knows_cidrs = problems.check(agent::validate(&mut flags));
+            problems.check(flags.node.check_registries().await);
+            let setup = flags.setup(knows_cidrs == Some(true))?;
+            (problems.into_result(), setup, damaged_files::of_agent(&flags), flags.node, Ok(Choice::Settled))
         }
         _ => unreachable!("the command line starts with `server` or `agent`"),
     };
 
-    let has_external_runtime = node.container_runtime_endpoint.is_some();
-    let registries_check = if setup.node.is_some() {
-        node.registries.check(&node.data_dir, has_external_runtime).await
-    } else {
-        Ok(())
-    };
     let ownership = data_dir::ownership::refuse_foreign(&node.data_dir);
     let role = if setup.api_server.is_some() { "server" } else { "agent" };
     let ownership = match data_dir::disks::find_missing(&node.data_dir, role) {
@@ -61,7 +56,7 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     };
 
     let mut problems = Problems::default();
-    for result in [ownership, validation, registries_check] {
+    for result in [ownership, validation] {
         problems.check(result);
     }
     let choice = problems.check(choice);
@@ -83,7 +78,55 @@ pub async fn run(flags: CheckConfigFlags) -> Result<()> {
     if setup.node.is_some() {
         files.extend(check_disk_space(&node));
     }
-    preflight::check_config(&setup, settings, files).await
+    preflight::check_config(&setup, settings, files, before_import).await
+}
+
+/// Validates a server's settings and the files that they name, with the code of its start. It writes nothing.
+pub async fn validate_server(flags: &ServerFlags) -> Result<()> {
+    let mut problems = Problems::default();
+    let ha = managed_etcd::HighAvailability::validate(&flags.ha, &flags.datastore, &flags.node.data_dir);
+    problems.check(ha.and_then(|()| server::validate(flags)));
+    if !flags.disable_agent {
+        problems.check(flags.node.check_registries().await);
+    }
+
+    // A start comes to the rest only after it has begun to write.
+    problems.check(flags.datastore.tls());
+    if let Some(path) = flags.components.audit_log_file() {
+        let failed = || format!("--kube-apiserver-arg: --audit-log-path: cannot write {}", path.display());
+        problems.check(check_appendable(&path).with_context(failed));
+    }
+    // The start writes those of its data directory before it reads them.
+    for path in flags.components.review_kubeconfigs().filter(|path| !path.starts_with(&flags.node.data_dir)) {
+        problems.check(api_client::connect::from_kubeconfig(path).context("--authentication-kubeconfig"));
+    }
+    // A server that has run leaves an unchanged file alone, wherever that is.
+    if let Some(path) = &flags.write_kubeconfig
+        && !flags.node.data_dir.join(ADMIN_KUBECONFIG).is_present()
+    {
+        problems.check(admin_kubeconfig::check_writable(path, "").context("--write-kubeconfig"));
+    }
+    problems.into_result()
+}
+
+/// Checks that a log could be opened, and created with its directories.
+fn check_appendable(path: &Path) -> Result<()> {
+    let existing = path.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."));
+    if existing != path {
+        ensure!(existing.is_directory(), "{} is not a directory", existing.display());
+        host::access::check_writable(existing)?;
+    } else if path.is_directory() || path.is_regular_file() {
+        // Opening anything else, such as a pipe, could wait for its reader.
+        offload::fs::File::options().append(true).open(path)?;
+    }
+    Ok(())
+}
+
+impl NodeFlags {
+    /// Validates `registries.yaml` and containerd's drop-ins, and logs what has no effect.
+    pub async fn check_registries(&self) -> Result<()> {
+        self.registries.check(&self.data_dir, self.container_runtime_endpoint.is_some()).await
+    }
 }
 
 /// Completes a server's flags as a start does.

@@ -1,12 +1,16 @@
 //! Gives `skiff import` a client, the server's flags and the simulation of `what-if`.
 
-use anyhow::{Context as _, Result};
-use clap::CommandFactory as _;
-use import::command::{Dependencies, ImportFlags, ServerMachine};
+use anyhow::{Context as _, Result, bail};
+use clap::{CommandFactory as _, Parser as _};
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
+use import::command::{Dependencies, ImportFlags};
+use import::server_start::{Settings, Verdict};
+use settings::command_line::{CommandLine, Origin};
 use why::KubeconfigFlags;
 
-use crate::cli::{Command, Flags};
-use crate::validation;
+use crate::cli::{Command, Flags, PROGRAMS};
+use crate::{captured_warnings, checks, validation};
 
 pub async fn run(flags: ImportFlags) -> Result<()> {
     let Some(kubeconfig) = &flags.kubeconfig else { return import::command::copy_files(&flags).await };
@@ -22,16 +26,34 @@ pub async fn run(flags: ImportFlags) -> Result<()> {
     import::command::run(flags, dependencies).await
 }
 
-/// Validates a server's flags as its start would. Some can only be validated on its own machine.
-fn check_settings(arguments: &[String], machine: ServerMachine) -> Result<()> {
-    let command = validation::parse_node_command(&[&["server".to_owned()], arguments].concat())?;
+fn check_settings(settings: Settings) -> LocalBoxFuture<'static, Verdict> {
+    // The warnings belong into the report.
+    captured_warnings::during(validate(settings))
+        .map(|(outcome, warnings)| Verdict { outcome, warnings })
+        .boxed_local()
+}
 
-    match (&command, machine) {
-        (Command::Server(flags), ServerMachine::This) => {
-            // The warnings would come before the report. The server logs them at its start.
-            let _silence = tracing::dispatcher::set_default(&tracing::Dispatch::none());
-            crate::server::validate(flags)
+async fn validate(settings: Settings) -> Result<()> {
+    let words = |flags: &[String]| [&["server".to_owned()], flags].concat();
+    match settings {
+        Settings::OfOtherMachine(flags) => validation::check_node_command(&words(&flags)),
+        Settings::Flags(flags) => validate_server(validation::parse_node_command(&words(&flags))?).await,
+        Settings::WithConfigFile(flags) => {
+            // The service will not have this shell's environment.
+            let origin = Origin { environment: Default::default(), directory: "/".into(), root: "/".into() };
+            let words = std::iter::once("skiff".into()).chain(words(&flags).into_iter().map(Into::into));
+            let line = CommandLine::complete(Flags::command(), PROGRAMS, words.collect(), &origin)?;
+            for warning in &line.warnings {
+                tracing::warn!("{warning}");
+            }
+
+            let command = Flags::try_parse_from(line.words())?.command;
+            validate_server(command).await.map_err(|error| line.locate(error))
         }
-        _ => validation::check_components(&command),
     }
+}
+
+async fn validate_server(command: Command) -> Result<()> {
+    let Command::Server(flags) = command else { bail!("these are not the flags of a server") };
+    checks::validate_server(&flags).await
 }

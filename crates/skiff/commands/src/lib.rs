@@ -5,6 +5,7 @@ extern crate printing;
 
 mod agent;
 mod bench;
+mod captured_warnings;
 mod checks;
 mod cli;
 mod cli_tools;

@@ -129,10 +129,9 @@ pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<
 }
 
 async fn check_machine(flags: &ServerFlags) -> Result<()> {
-    let node = &flags.node;
     preflight::at_start(&flags.setup()?).await?;
     if !flags.disable_agent {
-        node.registries.check(&node.data_dir, node.container_runtime_endpoint.is_some()).await?;
+        flags.node.check_registries().await?;
     }
     Ok(())
 }

@@ -98,6 +98,41 @@ async fn invalid_flags_create_nothing() {
 }
 
 #[tokio::test]
+async fn the_check_before_a_move_refuses_the_files_that_a_start_refuses() {
+    let root = tempfile::tempdir().expect("a directory");
+    let directory = root.path().display();
+    let policy = "{apiVersion: audit.k8s.io/v1, kind: Policy, stray: 1, rules: [{level: None}]}";
+    fs::write(root.path().join("policy"), policy).expect("written");
+    let audit = |log: &str| {
+        format!(
+            "--kube-apiserver-arg audit-policy-file={directory}/policy --kube-apiserver-arg audit-log-path={log}"
+        )
+    };
+    let check = async |more: &str| {
+        let line = format!("skiff server --node-ip 192.0.2.1 --data-dir {directory}/data {more}");
+        let Command::Server(flags) = Flags::parse_from(line.split(' ')).command else { panic!("{line}") };
+        crate::captured_warnings::during(crate::checks::validate_server(&flags)).await
+    };
+    let before = snapshot(root.path());
+
+    for (flags, expected) in [
+        (format!("--private-registry {directory}/none"), "/none"),
+        (format!("--write-kubeconfig {directory}/policy/below"), "--write-kubeconfig"),
+        (audit(&format!("{directory}/policy/log")), "--audit-log-path"),
+        (audit(&directory.to_string()), "--audit-log-path"),
+        (format!("--kube-scheduler-arg authentication-kubeconfig={directory}/none"), "/none"),
+    ] {
+        let error = format!("{:#}", check(&flags).await.0.expect_err(&flags));
+        assert!(error.contains(expected), "{flags}: {error}");
+    }
+
+    let (outcome, warnings) = check(&audit(&format!("{directory}/new/log"))).await;
+    outcome.expect("valid");
+    assert!(warnings.iter().any(|warning| warning.contains("\"stray\" is ignored")), "{warnings:?}");
+    assert!(snapshot(root.path()) == before, "files changed");
+}
+
+#[tokio::test]
 async fn interrupted_first_starts_copied_keys_and_damaged_leaves_are_accepted() {
     let root = tempfile::tempdir().expect("a directory");
     let first = root.path().join("first");

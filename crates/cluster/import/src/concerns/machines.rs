@@ -153,6 +153,12 @@ pub fn check_files(machine: &Machine) -> Vec<Concern> {
         "Export the proxy's before you run skiff install, which saves them. S3's go into the etcd-s3 settings.",
     ));
 
+    concerns.extend(Concern::about(
+        &machine.unreadable,
+        "The settings in these files are unknown, and could be lost or refused",
+        "Correct the files, or run the import as root.",
+    ));
+
     if machine.lacks_registries && !machine.skiff_settings.contains_key("private-registry") {
         concerns.push(Concern::new(
             "Images would be pulled without the mirrors and credentials of /etc/rancher/k3s/registries.yaml."

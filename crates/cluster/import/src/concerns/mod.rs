@@ -25,7 +25,7 @@ impl Concern {
     }
 
     /// One for all that is affected in the same way; `None` if nothing is.
-    fn about(names: &[String], problem: &str, remedy: &str) -> Option<Concern> {
+    pub(crate) fn about(names: &[String], problem: &str, remedy: &str) -> Option<Concern> {
         let mut distinct = BTreeSet::new();
         distinct.extend(names.iter().map(String::as_str));
         if distinct.is_empty() {

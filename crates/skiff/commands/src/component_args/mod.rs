@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
@@ -112,6 +113,26 @@ impl ComponentArgs {
     pub fn check_audit_is_complete(&self) -> Result<()> {
         let flags = parse_args::<ApiserverSettings>(&apiserver::options::PROGRAM, &self.kube_apiserver_arg);
         flags.and_then(|flags| flags.audit.check_is_complete()).context("--kube-apiserver-arg")
+    }
+
+    /// The audit log. `None` also if the arguments are invalid, which [`Self::parse`] reports.
+    pub fn audit_log_file(&self) -> Option<PathBuf> {
+        let flags = apiserver::options::PROGRAM.parse_args::<ApiserverSettings>(&self.kube_apiserver_arg);
+        flags.ok()?.0.audit.log_file().map(Path::to_owned)
+    }
+
+    /// The kubeconfigs with which the components' listeners review requests.
+    pub fn review_kubeconfigs(&self) -> impl Iterator<Item = &Path> {
+        let lists = [
+            &self.kube_controller_manager_arg,
+            &self.kube_scheduler_arg,
+            &self.kube_cloud_controller_manager_arg,
+        ];
+        lists.into_iter().filter_map(|args| {
+            let mut given = args.iter().filter_map(|arg| arg.trim_start_matches('-').split_once('='));
+            let (_, path) = given.rfind(|(name, _)| name.replace('_', "-") == "authentication-kubeconfig")?;
+            Some(Path::new(path))
+        })
     }
 
     fn apiserver(&self, config: &mut apiserver::Config) -> Result<GateSettings> {

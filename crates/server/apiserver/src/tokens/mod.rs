@@ -669,7 +669,7 @@ mod tests {
         }
         let refused = |pem: &str| Tokens::from_pem(pem, ISSUER, Entropy::seeded(1)).err().expect("refused");
         assert!(refused(&made(&rcgen::PKCS_ED25519)).to_string().contains("P-256"));
-        assert!(refused("no key").to_string().contains("PRIVATE KEY"));
+        assert!(refused("no key").to_string().contains("no PEM private key"));
     }
 
     #[test]

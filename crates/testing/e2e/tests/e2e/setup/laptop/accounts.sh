@@ -11,6 +11,8 @@ sudo_cluster() {
 says "network access is off" sudo_cluster create mine --nodes 1
 says mine kubectl config current-context
 says node-1 kubectl get nodes
+# Fabric8 reads only a file's first block, and goes by its label.
+says "BEGIN EC PRIVATE KEY" head -n 1 "$(kubectl config view --raw -o 'jsonpath={.users[0].user.client-key}')"
 says mine sudo_cluster list
 says node-1 sudo_cluster exec node-1 -- uname -n
 [ -z "$(pgrep --uid root --exact skiff)" ]

@@ -56,10 +56,13 @@ impl Program {
 
     pub fn check(self, requirement: Requirement) -> Result<Program, Unfit> {
         if requirement.allows(self.version.minor) {
-            Ok(self)
-        } else {
-            Err(Unfit { program: self, requirement })
+            return Ok(self);
         }
+
+        // Any other version would not fit a cluster that is ready either.
+        let is_beside_the_point = requirement == Requirement::NotReadyFor3_6 && self.version.minor != V3_6;
+        let requirement = if is_beside_the_point { Requirement::Cluster(V3_5) } else { requirement };
+        Err(Unfit { program: self, requirement })
     }
 
     pub fn is_own_copy(&self) -> bool {
@@ -208,11 +211,12 @@ impl Programs {
         })?;
 
         // The cluster was ready for the own copy when that was taken. The installed program changes unasked.
-        let is_unasked_upgrade = !usual.is_own_copy() && usual.version.minor >= V3_6;
-        if is_unasked_upgrade || !requirement.allows(usual.version.minor) {
-            requirement = self.requirement_of_change(requirement).await?;
-        }
-        let unfit = match usual.check(requirement) {
+        let usual = match usual.check(requirement) {
+            Ok(program) if program.is_own_copy() || program.version.minor < V3_6 => return Ok(program),
+            other => other,
+        };
+        let requirement = self.requirement_of_change(requirement).await?;
+        let unfit = match usual.and_then(|program| program.check(requirement)) {
             Ok(program) => return Ok(program),
             Err(unfit) => unfit,
         };
@@ -235,8 +239,9 @@ impl Programs {
 
         taken.map_err(|error| match error.downcast_ref::<Unfit>() {
             Some(unfit) => anyhow!(
-                "--etcd-image: {image} has version {}, but {requirement}; pass another image, or remove the flag",
-                unfit.program.version
+                "--etcd-image: {image} has version {}, but {}; pass another image, or remove the flag",
+                unfit.program.version,
+                unfit.requirement
             ),
             None => error.context(format!("cannot take etcd from {image}; {}", self.describe_air_gap())),
         })

@@ -11,8 +11,9 @@ const DAEMON_LAYERS: [&str; 7] = ["cluster", "control", "node", "runtime", "serv
 
 const EXEMPT: &[&str] = &[
     "support/offload",
-    // A process without async tasks.
+    // A process without async tasks, and what only that calls.
     "runtime/oci-runtime",
+    "support/host/src/containers/hooks.rs",
     // Its calls are made by the child, before that executes its program.
     "support/host/src/confinement.rs",
     // These read only /proc.

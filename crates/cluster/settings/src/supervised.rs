@@ -104,7 +104,7 @@ impl Fingerprint {
 
         for (name, value) in variables {
             let Some(text) = name.to_str() else { continue };
-            if text == "PATH" || (is_setting(text) && !SERVER_VARIABLES.contains(&text)) {
+            if ["PATH", "TMPDIR"].contains(&text) || (is_setting(text) && !SERVER_VARIABLES.contains(&text)) {
                 self.add(name);
                 self.add(value);
             }

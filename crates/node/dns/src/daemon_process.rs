@@ -136,6 +136,7 @@ impl DaemonProcess<'_> {
             vec![COMMAND.to_owned(), "--data-dir".to_owned(), self.config.data_dir.display().to_string()];
         arguments.extend(addresses.iter().map(|address| format!("--address={address}")));
         arguments.push(format!("--cluster-domain={domain}"));
+        arguments.push(format!("--log-level={}", api_client::options::log_level()));
         arguments.push(format!("--logging-format={}", api_client::options::log_format().as_str()));
 
         if !resolv_conf.as_os_str().is_empty() {

@@ -15,15 +15,12 @@ use sha2::{Digest as _, Sha256};
 use crate::config::Config;
 use crate::network::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
 use crate::paths::{builtin_runtime_dir_in, cni_config_dir_in};
-use crate::runtime_daemon::{DaemonError, RuntimeDaemon, proxy, socket_path, write_private};
+use crate::runtime_daemon::{DaemonError, RuntimeDaemon, environment, socket_path, write_private};
 
 /// The directories of the runtime that hold the mounts of pods.
 pub(crate) const POD_STATE_DIRS: [&str; 2] = ["containers", "sandboxes"];
 const INVOCATION_FILE: &str = "arguments.json";
 const INVOCATION_FORMAT: u32 = 1;
-/// What the runtime reads from its environment, besides the proxy variables.
-const INHERITED_VARIABLES: [&str; 5] =
-    ["PATH", "SKIFF_LOG", "SKIFF_LOGGING_FORMAT", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 
 /// How the runtime was last started. `skiff stop` and `skiff uninstall` repeat that without knowing the node's flags.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -157,12 +154,10 @@ impl BuiltinRuntime {
         let binary = self.program.stat().ok();
         let binary = binary.map(|file| (file.ino(), file.size(), file.mtime(), file.mtime_nsec()));
         let registries = self.registries_file.as_ref().map(|path| (path, offload::fs::read(path).ok()));
-        let variables = INHERITED_VARIABLES.map(std::env::var_os);
-        let proxies = proxy::desired_variables();
+        let variables = environment::desired_variables();
         let handlers = installed::all_runtimes();
 
-        let inputs =
-            format!("{binary:?} {registries:?} {} {variables:?} {proxies:?} {handlers:?}", self.mirrors_only);
+        let inputs = format!("{binary:?} {registries:?} {} {variables:?} {handlers:?}", self.mirrors_only);
         hex::encode(Sha256::digest(inputs))
     }
 }

@@ -21,8 +21,6 @@ use crate::policy_enforcement::NetworkPolicyFlags;
 /// Flags of `skiff server`.
 #[derive(Args, Clone, Debug)]
 pub struct ServerFlags {
-    #[arg(from_global)]
-    pub log_level: String,
     #[command(flatten)]
     pub serving: settings::serving::ServingFlags,
     /// Also write the admin kubeconfig to this file

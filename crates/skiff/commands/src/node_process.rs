@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use api_client::options::log_format;
+use api_client::options::log_variables;
 use async_trait::async_trait;
 use data_dir::layout::AgentFiles;
 use host::process::{Daemon, Identity};
@@ -34,7 +34,6 @@ const USUAL_START_TIME: Duration = Duration::from_secs(10);
 /// A server's agent, which may not be running.
 pub struct AgentProcess {
     flags: AgentFlags,
-    log_level: String,
     /// The URL in its kubeconfigs, and their CA. `None` until the server is up, which may change them.
     connection: Option<String>,
     last_beat: AtomicU64,
@@ -43,7 +42,7 @@ pub struct AgentProcess {
 impl AgentProcess {
     pub fn new(server: &ServerFlags, connection: Option<String>) -> Self {
         let flags = AgentFlags { join: Default::default(), node: server.node.clone() };
-        Self { flags, log_level: server.log_level.clone(), connection, last_beat: AtomicU64::new(0) }
+        Self { flags, connection, last_beat: AtomicU64::new(0) }
     }
 
     /// The agent of an earlier start, if there was one. It has credentials without the server's help.
@@ -64,9 +63,10 @@ impl AgentProcess {
         let node = &self.flags.node;
         let identity = format!("{} {:?}", node.name()?, node.addressing.node_ips());
         let drop_ins = kubelet::options::RegistryFlags::drop_in_digest(&node.data_dir);
-        let log = format!("{} {}", self.log_level, log_format().as_str());
+        let log = format!("{:?}", log_variables());
+        let authorities = http_client::system_roots_version();
 
-        let derived = [identity, drop_ins, log, self.connection.clone().unwrap_or_default()];
+        let derived = [identity, drop_ins, log, authorities, self.connection.clone().unwrap_or_default()];
         Ok(supervised::fingerprint(&program_file()?, &node.data_dir, &self.flags.to_arguments(), &derived))
     }
 }
@@ -106,8 +106,7 @@ impl Supervised for AgentProcess {
             .args(self.flags.to_arguments())
             .stdin(lock.await??)
             .env(supervised::VARIABLE, self.fingerprint()?)
-            .env("SKIFF_LOG", &self.log_level)
-            .env(crate::logging::FORMAT_VARIABLE, log_format().as_str());
+            .envs(log_variables());
         self.last_beat.store(0, Ordering::Relaxed);
         Ok(daemon.spawn()?)
     }

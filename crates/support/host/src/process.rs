@@ -322,6 +322,12 @@ impl Daemon {
         self
     }
 
+    /// Adds environment variables.
+    #[must_use]
+    pub fn envs<'a>(self, variables: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        variables.into_iter().fold(self, |daemon, (name, value)| daemon.env(name, value))
+    }
+
     /// Passes a file as standard input. Locks on the file last as long as the daemon.
     #[must_use]
     pub fn stdin(mut self, file: File) -> Self {

@@ -13,6 +13,7 @@ mod error;
 pub mod exchange;
 mod kubeconfig;
 mod proxy;
+mod proxy_url;
 mod reloaded;
 pub mod retry;
 mod tls;
@@ -23,5 +24,8 @@ pub use connector::ClientOptions;
 pub use credentials::{Credentials, CredentialsFile, impersonation_headers};
 pub use error::{CallError, status_message};
 pub use proxy::{Proxies, exempt_from_proxies, proxy_from_variables};
-pub use tls::{TlsConfigError, add_pem_roots, has_system_bundle, system_roots, tls_config};
+pub use proxy_url::{InvalidProxy, ProxyUrl};
+pub use tls::{
+    TlsConfigError, add_pem_roots, has_system_bundle, system_roots, system_roots_version, tls_config,
+};
 pub use webhook::Webhook;

@@ -1,12 +1,11 @@
 //! The CAs that servers are verified against, and the wording of TLS errors.
 
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use offload::PathExt;
 use rustls::{CertificateError, ClientConfig, InvalidMessage};
-use rustls_pki_types::CertificateDer;
-use rustls_pki_types::pem::PemObject;
 use trust::Roots;
 
 use crate::exchange::ExchangeError;
@@ -61,8 +60,8 @@ pub fn tls_config(authorities: &[u8]) -> Result<ClientConfig, TlsConfigError> {
 
 /// Trusts the certificates of a bundle. As in Go, an unusable one does not spoil the others.
 pub fn add_pem_roots(roots: &mut Roots, pem: &[u8]) {
-    for certificate in CertificateDer::pem_slice_iter(pem) {
-        if !certificate.is_ok_and(|certificate| roots.add(&certificate).is_ok()) {
+    for certificate in trust::pem::certificates(pem) {
+        if roots.add(&certificate).is_err() {
             tracing::debug!("skipping a malformed CA certificate");
         }
     }
@@ -79,6 +78,10 @@ fn system_bundle() -> Option<PathBuf> {
     }
 }
 
+fn system_directories() -> String {
+    variable("SSL_CERT_DIR").unwrap_or_else(|| SYSTEM_DIRECTORIES.to_owned())
+}
+
 /// Whether the system has a CA bundle, or `SSL_CERT_FILE` names one.
 pub fn has_system_bundle() -> bool {
     system_bundle().is_some()
@@ -86,7 +89,22 @@ pub fn has_system_bundle() -> bool {
 
 /// The system's CAs. `SSL_CERT_FILE` replaces the bundle, and `SSL_CERT_DIR` the directories.
 pub fn system_roots() -> Roots {
-    read_roots(system_bundle().as_deref(), variable("SSL_CERT_DIR").as_deref().unwrap_or(SYSTEM_DIRECTORIES))
+    read_roots(system_bundle().as_deref(), &system_directories())
+}
+
+/// Text that changes with the system's CAs, for processes that read them only once.
+pub fn system_roots_version() -> String {
+    roots_version(system_bundle().as_deref(), &system_directories())
+}
+
+/// A directory's time changes when a CA is added or removed.
+fn roots_version(bundle: Option<&Path>, directories: &str) -> String {
+    let mut version = String::new();
+    for path in bundle.into_iter().chain(directories.split(':').map(Path::new)) {
+        let file = path.stat().ok().map(|file| (file.size(), file.mtime(), file.mtime_nsec()));
+        version += &format!("{}={file:?};", path.display());
+    }
+    version
 }
 
 fn read_roots(bundle: Option<&Path>, directories: &str) -> Roots {
@@ -178,5 +196,11 @@ mod tests {
 
         let directories = format!("{0}/absent:{0}/a:{0}/b", root.path().display());
         assert_eq!(read_roots(Some(&path("bundle")), &directories).root_hint_subjects().len(), 3);
+
+        let version = || roots_version(Some(&path("bundle")), &directories);
+        let before = version();
+        assert_eq!(version(), before);
+        std::fs::write(path("bundle"), "another CA").expect("written");
+        assert_ne!(version(), before);
     }
 }

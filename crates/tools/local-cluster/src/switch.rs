@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use api_client::options::log_variables;
 use host::links::{self, Change};
 use host::notify::Watch;
 use host::process::{Daemon, Identity};
@@ -53,7 +54,11 @@ async fn start(layout: &Layout) -> Result<Identity> {
     // Read before the switch starts: it may write the file before this process runs again.
     let port = layout.port_file();
     let before = file_version(&port);
-    let switch = Daemon::new(program, &log).args(words).spawn().context("cannot start the switch")?;
+    let switch = Daemon::new(program, &log)
+        .args(words)
+        .envs(log_variables())
+        .spawn()
+        .context("cannot start the switch")?;
 
     let failed = || {
         let output = std::fs::read_to_string(&log).unwrap_or_default();

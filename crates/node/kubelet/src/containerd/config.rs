@@ -3,6 +3,7 @@
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
+use api_client::options::{LogFormat, log_format};
 use host::cgroup::Driver;
 
 use crate::config::ManagedSettings;
@@ -135,6 +136,10 @@ pub fn render(layout: &Layout, facts: &HostCapabilities, settings: &ManagedSetti
     line(format!("state = {}", path(&layout.directory.join("state"))));
     line(format!("disabled_plugins = [{}]", DISABLED_PLUGINS.map(quote).join(", ")));
 
+    if log_format() == LogFormat::Json {
+        line("[debug]\nformat = \"json\"".into());
+    }
+
     line("[grpc]".into());
     line(format!("address = {}", path(&layout.socket)));
     line(format!("max_send_message_size = {}", cri::MAX_RESPONSE_BYTES));
@@ -180,6 +185,18 @@ pub fn render(layout: &Layout, facts: &HostCapabilities, settings: &ManagedSetti
     text
 }
 
+/// containerd's level for Skiff's `--log-level`. At `info` it logs every call. At `debug` it also logs containers' variables, and
+/// so Secrets, which is why that needs a directive that names it.
+pub(super) fn log_level(filter: &str) -> &str {
+    let directives = || filter.rsplit(',').map(str::trim);
+    let named = directives().find_map(|directive| directive.strip_prefix("containerd="));
+    match named {
+        Some(level @ ("error" | "warn" | "info" | "debug" | "trace")) => level,
+        _ if directives().any(|directive| matches!(directive, "debug" | "trace")) => "info",
+        _ => "warn",
+    }
+}
+
 /// Snapshotters that need their own devices or file systems, and services that Skiff does not call.
 const DISABLED_PLUGINS: [&str; 5] = [
     "io.containerd.snapshotter.v1.aufs",
@@ -192,6 +209,12 @@ const DISABLED_PLUGINS: [&str; 5] = [
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_directive_that_names_containerd_makes_it_log_secrets() {
+        let filters = ["info", "info,kubelet=debug", "trace", "info,containerd=debug", "containerd=off"];
+        assert_eq!(filters.map(log_level), ["warn", "warn", "info", "debug", "warn"]);
+    }
 
     fn facts() -> HostCapabilities {
         HostCapabilities {

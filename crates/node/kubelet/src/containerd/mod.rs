@@ -21,7 +21,7 @@ use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::config::ManagedSettings;
 use crate::containerd_config::ContainerdAdditions;
 use crate::image_archives::{ImageLoader, ctr_import};
-use crate::runtime_daemon::{DaemonError, proxy, write_private};
+use crate::runtime_daemon::{DaemonError, environment, write_private};
 
 /// Skiff's own containerd.
 #[derive(Debug, Clone)]
@@ -118,7 +118,7 @@ impl Containerd {
         }
 
         let desired = self.prepare_configuration().await?;
-        Ok(self.current_configuration() == desired && proxy::is_current(running))
+        Ok(self.current_configuration() == desired && environment::is_current(running))
     }
 
     /// Writes the configuration, and returns how containerd is started.
@@ -130,7 +130,7 @@ impl Containerd {
 
         Ok(Daemon::new(&self.program, self.layout.log_file())
             .args(["--config".into(), self.layout.config_file().into_os_string()])
-            .args(["--log-level", "warn"]))
+            .args(["--log-level", config::log_level(api_client::options::log_level())]))
     }
 
     fn current_configuration(&self) -> String {

@@ -1,6 +1,6 @@
 //! The socket and the process of a container runtime that Skiff runs. It outlives the kubelet, and its containers outlive it.
 
-pub(crate) mod proxy;
+pub(crate) mod environment;
 
 use std::io;
 use std::os::unix::fs::FileTypeExt;
@@ -163,10 +163,12 @@ impl RuntimeDaemon {
         self.remove_stale_socket()
     }
 
-    /// Starts `command` with the proxy variables.
+    /// Starts `command` with the variables of a runtime.
     pub(crate) fn spawn(&self, mut command: Daemon) -> Result<Identity, DaemonError> {
-        for (name, value) in proxy::desired_variables() {
-            command = command.env(name, value);
+        for (name, value) in environment::desired_variables() {
+            if let Some(value) = value {
+                command = command.env(name, value);
+            }
         }
 
         let identity = command.spawn()?;

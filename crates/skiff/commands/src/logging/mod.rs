@@ -13,7 +13,10 @@ use std::io;
 use std::sync::{Mutex, PoisonError};
 
 use api_client::error_text::remove_status_dumps;
-use api_client::options::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
+use api_client::options::{
+    LOG_FORMAT_VARIABLE, LOG_LEVEL_VARIABLE, LogFormat, extend_log_filter, log_format, on_log_directives,
+    record_log_level, set_log_format,
+};
 use api_machinery::clock::Clock;
 use api_machinery::terminal::escape;
 use clap::Args;
@@ -26,17 +29,14 @@ use tracing_subscriber::{EnvFilter, Registry};
 
 use self::limits::{FailureLimit, Source, shorten};
 
-/// The environment variable of `--logging-format`.
-pub const FORMAT_VARIABLE: &str = "SKIFF_LOGGING_FORMAT";
-
 /// The logging flags of every command.
 #[derive(Args, Clone, Debug)]
 pub struct LoggingFlags {
     /// Log level (error, warn, info, debug, trace), or a filter such as `info,kubelet=debug`
-    #[arg(long, global = true, help_heading = "Logging", env = "SKIFF_LOG", default_value = "info")]
+    #[arg(long, global = true, help_heading = "Logging", env = LOG_LEVEL_VARIABLE, default_value = "info")]
     pub log_level: String,
     /// Format of the log: text (the default) or json
-    #[arg(long, global = true, help_heading = "Logging", env = FORMAT_VARIABLE, value_enum, hide_possible_values = true)]
+    #[arg(long, global = true, help_heading = "Logging", env = LOG_FORMAT_VARIABLE, value_enum, hide_possible_values = true)]
     pub logging_format: Option<LogFormat>,
 }
 
@@ -52,6 +52,7 @@ pub fn init(flags: &LoggingFlags, line: &CommandLine) {
         .with_filter_reloading();
     let handle = log.reload_handle();
     log.init();
+    record_log_level(&flags.log_level);
 
     on_log_directives(move |directives| {
         let added = directives.split(',').skip(1).filter_map(|directive| directive.parse().ok());

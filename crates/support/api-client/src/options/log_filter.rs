@@ -1,8 +1,14 @@
-//! Changes the log after start, for a verbosity or a format that comes from a file or from a flag such as `--kubelet-arg`.
+//! Changes the log after start, for a verbosity or a format that comes from a file or from a flag such as `--kubelet-arg`, and
+//! passes its settings on to the processes that this one starts.
 
 use std::sync::OnceLock;
 
 use serde::Deserialize;
+
+/// The environment variable of `--log-level`.
+pub const LOG_LEVEL_VARIABLE: &str = "SKIFF_LOG";
+/// The environment variable of `--logging-format`.
+pub const LOG_FORMAT_VARIABLE: &str = "SKIFF_LOGGING_FORMAT";
 
 type Extend = Box<dyn Fn(&str) + Send + Sync>;
 
@@ -60,4 +66,21 @@ pub fn set_log_format(format: LogFormat) {
             "the logging format {ignored} has no effect: another setting of this process selects {selected}"
         );
     }
+}
+
+static LEVEL: OnceLock<String> = OnceLock::new();
+
+/// This process's `--log-level`, wherever it was set.
+pub fn log_level() -> &'static str {
+    LEVEL.get().map_or("info", String::as_str)
+}
+
+/// Records this process's `--log-level`. Only the first call counts.
+pub fn record_log_level(level: &str) {
+    LEVEL.get_or_init(|| level.to_owned());
+}
+
+/// The variables that make another process of Skiff log as this one does.
+pub fn log_variables() -> [(&'static str, &'static str); 2] {
+    [(LOG_LEVEL_VARIABLE, log_level()), (LOG_FORMAT_VARIABLE, log_format().as_str())]
 }

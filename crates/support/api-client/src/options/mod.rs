@@ -13,7 +13,10 @@ pub use base::BaseContext;
 pub use config_file::{ClientConnection, ConfigFile, Logging};
 pub use embedded::{Embedded, parse_args};
 pub use leader_election::{LeaderElection, run_as_leader};
-pub use log_filter::{LogFormat, extend_log_filter, log_format, on_log_directives, set_log_format};
+pub use log_filter::{
+    LOG_FORMAT_VARIABLE, LOG_LEVEL_VARIABLE, LogFormat, extend_log_filter, log_format, log_level,
+    log_variables, on_log_directives, record_log_level, set_log_format,
+};
 pub use port_range::parse_port_range;
 pub use secure_serving::SecureServing;
 pub use values::{optional_duration, parse_interval, read, read_text, read_yaml, refuse_url_credentials};

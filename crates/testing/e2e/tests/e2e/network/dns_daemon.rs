@@ -66,8 +66,11 @@ fn no_query_fails_while_the_agent_is_frozen_restarted_or_upgraded() {
     cluster.inside(&format!("cp {} {}", binary().display(), upgraded.display()));
     cluster.kill_control_plane();
     cluster.set_program(&upgraded);
-    cluster.start_control_plane();
+    cluster
+        .start_skiff("server.log", &format!("{} --log-level info,skiff=debug", cluster.server_arguments()));
+    cluster.wait_for_server();
     until(120, "the daemon is replaced", || cluster.process(DAEMON).is_ok_and(|oldest| oldest != daemon));
+    cluster.process(&format!("{DAEMON} .*--log-level=info,skiff=debug")).expect("it has the new level");
     expect_only_responses();
 
     cluster.kill_nine(DAEMON);

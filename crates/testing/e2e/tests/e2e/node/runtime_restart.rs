@@ -70,4 +70,14 @@ fn containerd_1_is_not_started_on_the_running_containers_of_containerd_2() {
     cluster.inside(&install_2);
     until(120, "containerd is back", || cluster.try_kubectl("exec kept -- sh -c :").is_ok());
     assert_eq!(cluster.process("^sleep 601"), container);
+
+    // The log's settings reach it too.
+    cluster.kill_control_plane();
+    let flags = "--log-level info,containerd=info --logging-format json";
+    cluster.start_skiff("server.log", &format!("{} {flags}", cluster.server_arguments()));
+    until(120, "containerd logs its start as JSON", || {
+        let log = std::fs::read(cluster.data().join("agent/containerd/containerd.log")).expect("a log");
+        String::from_utf8_lossy(&log).contains(r#""level":"info""#)
+    });
+    assert_eq!(cluster.process("^sleep 601"), container);
 }

@@ -102,9 +102,8 @@ enum ConfigurablePlugin {
     ResourceQuota,
     MutatingAdmissionWebhook,
     ValidatingAdmissionWebhook,
-    /// These two cannot be enabled, and upstream does not read the entry of a plugin that is off.
+    /// It cannot be enabled, and upstream does not read the entry of a plugin that is off.
     ImagePolicyWebhook,
-    PodTolerationRestriction,
 }
 
 #[derive(Deserialize)]
@@ -127,10 +126,7 @@ struct PluginConfiguration {
     limits: Option<Vec<EventLimit>>,
     limited_resources: Option<Vec<LimitedResource>>,
     pod_node_selector_plugin_config: Option<BTreeMap<String, Option<String>>>,
-    /// Those of the absent plugins.
     image_policy: Option<IgnoredAny>,
-    default: Option<IgnoredAny>,
-    whitelist: Option<IgnoredAny>,
 }
 
 impl PluginConfiguration {
@@ -266,15 +262,13 @@ impl AdmissionSettings {
                     self.node_selectors.insert(key, parsed);
                 }
             }
-            ConfigurablePlugin::ImagePolicyWebhook | ConfigurablePlugin::PodTolerationRestriction => {}
+            ConfigurablePlugin::ImagePolicyWebhook => {}
         }
 
         // The plugin has taken its own fields, so any that remain belong to another.
         let leftovers = [
             ("defaults", file.defaults.is_some()),
-            ("default", file.default.is_some()),
             ("imagePolicy", file.image_policy.is_some()),
-            ("whitelist", file.whitelist.is_some()),
             ("exemptions", file.exemptions.is_some()),
             ("kubeConfigFile", file.kube_config_file.is_some()),
             ("limitedResources", file.limited_resources.is_some()),

@@ -50,7 +50,10 @@ pub fn create(layout: &Layout, plan: Plan, flags: &CreateFlags, check: CheckNode
         if !sudo::has_dropped_root() {
             check_node_commands(layout, &description, check)?;
         }
-        println!("{:#}", json!({"name": layout.name, "images": plan.images, "settings": description}));
+        // They may have passwords, and the output ends up in the logs of CI.
+        let registries = description.registries.is_some().then(|| json!("(hidden)"));
+        let settings = Description { registries, ..description };
+        println!("{:#}", json!({"name": layout.name, "images": plan.images, "settings": settings}));
         return Ok(());
     }
 

@@ -117,6 +117,9 @@ skopeo --insecure-policy copy --quiet --dest-tls-verify=false oci-archive:out/im
 kubectl run names --image images.test:5001/tool:1 -- sh -c 'nslookup nas.test; wget -q -O - http://images.test:5000/v2/_catalog'
 eventually says '["tool"]' kubectl logs names
 says 192.0.2.5 kubectl logs names
+says '"registries": "(hidden)"' cluster create other --dry-run --config - <<'YAML'
+{kind: Simple, apiVersion: k3d.io/v1alpha5, registries: {config: "configs: {a: {auth: {username: u, password: p}}}\n"}}
+YAML
 
 cluster delete work
 assert_nothing_is_left

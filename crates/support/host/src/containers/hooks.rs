@@ -1,21 +1,19 @@
 //! Runs an OCI hook. A runtime's standard streams are the container's, so the hook gets others.
 
-use std::fs::File;
-use std::io::{self, Seek as _, Write as _};
-use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::FileExt as _;
+use std::io::{self, ErrorKind, PipeReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use rustix::fs::{MemfdFlags, SealFlags};
-use rustix::process::{Pid, PidfdFlags};
+use rustix::fs::OFlags;
+use tokio::time::Instant;
 
-use super::setup::check;
-
-/// An error has this much of the output's end, which is where programs say why they give up.
-const MAX_QUOTED_BYTES: u64 = 2048;
+/// An error has this much of the output's end, which is where programs say why they give up. No more is kept.
+const MAX_QUOTED_BYTES: usize = 2048;
+/// The largest pipe, unless the administrator allows more.
+const MAX_READ_BYTES: u64 = 1 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A hook of an OCI spec.
 #[derive(Debug)]
@@ -46,13 +44,14 @@ pub enum HookError {
 
 impl Hook<'_> {
     /// Blocks until it has exited. `state` is its standard input. As with runc, only a failure shows its output.
-    #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs")]
-    pub fn run(&self, state: &[u8], directory: Option<&Path>) -> Result<(), HookError> {
-        // Files in place of pipes, so that neither side waits for the other, or for a child that the hook leaves behind.
-        let mut input = create_memory_file()?;
-        input.write_all(state)?;
-        input.rewind()?;
-        let output = create_memory_file()?;
+    ///
+    /// It polls, because a child of the hook may keep the pipes open, and the container's seccomp profile may deny a pidfd.
+    #[expect(clippy::disallowed_methods, reason = "this is the place that starts programs, and it polls")]
+    pub fn run(&self, mut state: &[u8], directory: Option<&Path>) -> Result<(), HookError> {
+        let (stdin, input) = io::pipe()?;
+        let (output, stdout) = io::pipe()?;
+        rustix::fs::fcntl_setfl(&input, OFlags::NONBLOCK).map_err(io::Error::from)?;
+        rustix::fs::fcntl_setfl(&output, OFlags::NONBLOCK).map_err(io::Error::from)?;
 
         let mut command = Command::new(self.path);
         if let Some((name, args)) = self.args.split_first() {
@@ -63,49 +62,51 @@ impl Hook<'_> {
         }
         let variables = self.env.iter().map(|variable| variable.split_once('=').unwrap_or((variable, "")));
         command.env_clear().envs(variables);
-        let mut child =
-            command.stdin(input).stdout(output.try_clone()?).stderr(output.try_clone()?).spawn()?;
+        // `command` keeps the hook's ends open, so one that ignores its input causes no SIGPIPE.
+        let mut child = command.stdin(stdin).stdout(stdout.try_clone()?).stderr(stdout).spawn()?;
 
-        if let Some(timeout) = self.timeout
-            && !exits_within(&child, timeout)?
-        {
-            child.kill()?;
-            child.wait()?;
-            return Err(HookError::TimedOut(timeout, close_output(&output)?));
+        let started = Instant::now();
+        let mut input = Some(input);
+        let mut end = Vec::new();
+        loop {
+            if let Some(pipe) = &mut input {
+                state = &state[count_unless_blocked(pipe.write(state))?..];
+            }
+            if state.is_empty() {
+                input = None;
+            }
+
+            // In this order, so that the last words are read.
+            let status = child.try_wait()?;
+            read_end(&output, &mut end)?;
+            let text = || String::from_utf8_lossy(&end).trim().to_owned();
+
+            match (status, self.timeout) {
+                (Some(status), _) if status.success() => return Ok(()),
+                (Some(status), _) => return Err(HookError::Failed(status, text())),
+                (None, Some(timeout)) if started.elapsed() >= timeout => {
+                    child.kill()?;
+                    child.wait()?;
+                    return Err(HookError::TimedOut(timeout, text()));
+                }
+                (None, _) => std::thread::sleep(POLL_INTERVAL),
+            }
         }
-
-        let status = child.wait()?;
-        let text = close_output(&output)?;
-        if status.success() { Ok(()) } else { Err(HookError::Failed(status, text)) }
     }
 }
 
-fn create_memory_file() -> io::Result<File> {
-    Ok(rustix::fs::memfd_create("hook", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?.into())
+fn count_unless_blocked(outcome: io::Result<usize>) -> io::Result<usize> {
+    match outcome {
+        Err(error) if error.kind() == ErrorKind::WouldBlock => Ok(0),
+        outcome => outcome,
+    }
 }
 
-#[expect(unsafe_code, reason = "std cannot wait for a child with a timeout")]
-fn exits_within(child: &Child, timeout: Duration) -> io::Result<bool> {
-    let exit = rustix::process::pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
-    let mut polled = libc::pollfd { fd: exit.as_raw_fd(), events: libc::POLLIN, revents: 0 };
-    let milliseconds = timeout.as_millis().try_into().unwrap_or(i32::MAX);
-
-    // SAFETY: the pointer is to one entry, which outlives the call.
-    Ok(check(unsafe { libc::poll(&raw mut polled, 1, milliseconds) })? > 0)
-}
-
-/// Returns the end of the output. A child that the hook has left behind cannot fill the memory with more.
-fn close_output(output: &File) -> io::Result<String> {
-    rustix::fs::fcntl_add_seals(output, SealFlags::GROW | SealFlags::SHRINK)?;
-
-    let length = output.metadata()?.len();
-    let start = length.saturating_sub(MAX_QUOTED_BYTES);
-    let mut end = vec![0; (length - start) as usize];
-    output.read_exact_at(&mut end, start)?;
-
-    // A hook that opens /dev/stderr truncates the file, and its later output follows a hole.
-    end.retain(|byte| *byte != 0);
-    Ok(String::from_utf8_lossy(&end).trim().to_owned())
+/// Appends what the pipe holds, and drops all but the end.
+fn read_end(output: &PipeReader, end: &mut Vec<u8>) -> io::Result<()> {
+    count_unless_blocked(output.take(MAX_READ_BYTES).read_to_end(end))?;
+    end.drain(..end.len().saturating_sub(MAX_QUOTED_BYTES));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -115,7 +116,10 @@ mod tests {
     fn run(script: &str, timeout: Option<Duration>) -> Result<(), HookError> {
         let args = ["sh", "-c", script].map(str::to_owned);
         let env = ["NAME=a=b".to_owned()];
-        Hook { path: "/bin/sh".as_ref(), args: &args, env: &env, timeout }.run(b"state\n", Some("/".as_ref()))
+        // With a pod's annotations, it can be larger than a pipe.
+        let state = format!("state\n{}", "a".repeat(300_000));
+        Hook { path: "/bin/sh".as_ref(), args: &args, env: &env, timeout }
+            .run(state.as_bytes(), Some("/".as_ref()))
     }
 
     #[test]
@@ -128,6 +132,14 @@ mod tests {
             error.expect_err("a failure").to_string(),
             "exit status: 3, with the output: state a=b /\nno card"
         );
+    }
+
+    #[test]
+    fn output_is_not_stored_and_survives_a_reopened_stream() {
+        let script = "printf %3000000s; echo; echo one; echo two >/dev/stderr; \
+                      echo $(stat -Lc %s /proc/$$/fd/1) $(wc -c); exit 1";
+        let error = run(script, None).expect_err("a failure");
+        assert_eq!(error.to_string(), "exit status: 1, with the output: one\ntwo\n0 300006");
     }
 
     #[test]

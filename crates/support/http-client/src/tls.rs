@@ -1,7 +1,7 @@
 //! The CAs that servers are verified against, and the wording of TLS errors.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use offload::PathExt;
@@ -97,52 +97,61 @@ pub fn system_roots_version() -> String {
     roots_version(system_bundle().as_deref(), &system_directories())
 }
 
-/// A directory's time changes when a CA is added or removed.
+/// By contents: a file can be overwritten without its directory changing, and `update-ca-certificates` rewrites unchanged ones.
 fn roots_version(bundle: Option<&Path>, directories: &str) -> String {
-    let mut version = String::new();
-    for path in bundle.into_iter().chain(directories.split(':').map(Path::new)) {
-        let file = path.stat().ok().map(|file| (file.size(), file.mtime(), file.mtime_nsec()));
-        version += &format!("{}={file:?};", path.display());
-    }
-    version
+    // A sum, since a directory's entries have no order.
+    let mut sum = 0u64;
+    read_ca_files(bundle, directories, &mut |file, pem| {
+        let mut hasher = DefaultHasher::new();
+        (file, pem).hash(&mut hasher);
+        sum = sum.wrapping_add(hasher.finish());
+    });
+    format!("{sum:016x}")
 }
 
 fn read_roots(bundle: Option<&Path>, directories: &str) -> Roots {
     let mut roots = Roots::default();
+    read_ca_files(bundle, directories, &mut |_, pem| add_pem_roots(&mut roots, pem));
+    roots
+}
+
+/// Gets a file's path and contents.
+type Visit<'a> = &'a mut dyn FnMut(&Path, &[u8]);
+
+fn read_ca_files(bundle: Option<&Path>, directories: &str, visit: Visit<'_>) {
     if let Some(bundle) = bundle
-        && let Err(error) = add_file(&mut roots, bundle)
+        && let Err(error) = read_file(bundle, visit)
     {
         tracing::warn!(file = ?bundle, %error, "failed to read the system's CA bundle");
     }
 
     for directory in directories.split(':') {
-        if let Err(error) = add_directory(&mut roots, directory)
+        if let Err(error) = read_directory(directory, visit)
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::warn!(directory, %error, "failed to list the system's CAs");
         }
     }
-    roots
 }
 
-fn add_directory(roots: &mut Roots, directory: &str) -> io::Result<()> {
+fn read_directory(directory: &str, visit: Visit<'_>) -> io::Result<()> {
     for entry in offload::fs::read_dir(directory)? {
         let file = entry?.path();
         // `openssl rehash` adds a link beside each file.
         let is_alias = file.link_target().is_ok_and(|target| target.components().count() == 1);
-        if !is_alias && let Err(error) = add_file(roots, &file) {
+        if !is_alias && let Err(error) = read_file(&file, visit) {
             tracing::debug!(?file, %error, "skipping a CA file");
         }
     }
     Ok(())
 }
 
-fn add_file(roots: &mut Roots, file: &Path) -> io::Result<()> {
+fn read_file(file: &Path, visit: Visit<'_>) -> io::Result<()> {
     let metadata = file.stat()?;
     if !metadata.is_file() || metadata.len() > MAX_CA_FILE_BYTES {
         return Err(io::Error::other("not a regular file of at most 16 MiB"));
     }
-    add_pem_roots(roots, &offload::fs::read(file)?);
+    visit(file, &offload::fs::read(file)?);
     Ok(())
 }
 
@@ -199,8 +208,10 @@ mod tests {
 
         let version = || roots_version(Some(&path("bundle")), &directories);
         let before = version();
+        std::fs::copy(path("bundle"), path("rewritten")).expect("copied");
+        std::fs::rename(path("rewritten"), path("bundle")).expect("renamed");
         assert_eq!(version(), before);
-        std::fs::write(path("bundle"), "another CA").expect("written");
+        std::fs::write(path("a/company.pem"), "another CA").expect("written");
         assert_ne!(version(), before);
     }
 }

@@ -155,6 +155,7 @@ pub const KINDS: &[Kind] = {
             Rebuilt,
             Json,
             "server/cluster-settings.json server/node-addresses.json server/etcd/config.json server/etcd/sources.json \
+             server/etcd/last-version.json \
              server/rotation/*.json server/snapshot-settings.json server/removals.json",
         ),
         server(

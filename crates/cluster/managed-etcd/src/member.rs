@@ -19,7 +19,7 @@ use crate::membership::Membership;
 use crate::process::{EtcdProcess, ProgramChoice};
 use crate::program::Programs;
 use crate::tuning::Tuning;
-use crate::{account, defragmentation, exit, process};
+use crate::{account, defragmentation, exit, process, readiness};
 
 const READY_BACKOFF: Backoff = Backoff::from_millis(50, 500);
 /// How often a server logs that it is waiting for a quorum.
@@ -32,6 +32,8 @@ const LEARNER_TIMEOUT: Duration = CATCH_UP_TIMEOUT.saturating_add(Duration::from
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Defragmentation blocks the member, and frees space only after a compaction.
 const RECLAIM_INTERVAL: Duration = Duration::from_mins(5);
+/// How often the members' versions are recorded.
+const RECORD_INTERVAL: Duration = Duration::from_mins(1);
 /// A NOSPACE alarm is disarmed once the data is below this part of the quota.
 const RECLAIM_BELOW_PERCENT: u64 = 80;
 /// etcd's CA cannot be rotated in place, so its user gets a year's notice.
@@ -145,6 +147,7 @@ impl Member {
     pub async fn maintain(&self) {
         let mut learners = Learners::new();
         let mut reclaim_at = Instant::now();
+        let mut record_at = Instant::now();
         let quota_bytes = self.tuning.quota_bytes();
         let directory = self.files.member_path("data");
 
@@ -157,6 +160,13 @@ impl Member {
                     Err(error) => tracing::warn!(%error, "failed to check or reclaim etcd's space"),
                 }
                 reclaim_at = Instant::now() + RECLAIM_INTERVAL;
+            }
+
+            if Instant::now() >= record_at {
+                if let Err(error) = readiness::record_oldest_version(&self.membership, &directory).await {
+                    tracing::warn!(error = format!("{error:#}"), "failed to record the version of etcd");
+                }
+                record_at = Instant::now() + RECORD_INTERVAL;
             }
 
             if let Err(error) =

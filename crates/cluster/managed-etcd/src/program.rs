@@ -12,7 +12,7 @@ use crate::files::{self, MemberFiles};
 use crate::membership::Membership;
 use crate::protocol::client_url;
 use crate::sources::Sources;
-use crate::version::{READY_FOR_3_6, Requirement, V3_4, V3_5, V3_6, Version};
+use crate::version::{Requirement, V3_4, V3_5, V3_6, Version};
 use crate::{database, exit, readiness};
 
 /// The program from an image, below the data directory. The file with the extension `image` has that image's name.
@@ -78,19 +78,14 @@ impl Program {
 /// Refuses the installed etcd if it must not run on this data directory of etcd, which another program supervises. Otherwise
 /// records its version beside the directory, for the next check.
 pub async fn check_installed_etcd(data: &Path) -> Result<()> {
-    let record = data.with_file_name("last-version.json");
     let requirement = match read_database(data).version {
-        // Stored data: 0.5 recorded no version.
-        Some(V3_5) => match readiness::read_last_version(&record)? {
-            Some(last) if last >= READY_FOR_3_6 => Requirement::Cluster(V3_5),
-            _ => Requirement::NotReadyFor3_6,
-        },
+        Some(V3_5) => readiness::requirement_of_stopped_3_5(data),
         Some(version) => Requirement::Cluster(version),
         None => Requirement::Any,
     };
 
     let program = Program::installed().await?.check(requirement)?;
-    readiness::record_last_version(&record, program.version)
+    readiness::record_last_version(data, program.version)
 }
 
 /// A database that cannot be read does not keep etcd from starting, which may still recover from its WAL.
@@ -179,6 +174,10 @@ impl Programs {
 
         let address = self.files.read_record()?.context("the member's record is gone")?.address;
         let cluster = Membership::new(&client_url(address), self.files.client_tls(address)?)?;
+        // After a reboot, no member runs until it has a program.
+        if cluster.admin.without_quorum().status().await.is_err() {
+            return Ok(readiness::requirement_of_stopped_3_5(&self.files.member_path("data")));
+        }
         Ok(readiness::requirement_of_3_5(&cluster).await)
     }
 

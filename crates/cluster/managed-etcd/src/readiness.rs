@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::membership::Membership;
 use crate::version::{READY_FOR_3_6, Requirement, V3_5, Version};
 
+/// Beside the directory of etcd's data.
+const LAST_VERSION_FILE: &str = "last-version.json";
 const LAST_VERSION_FORMAT: u32 = 1;
 
 /// The versions of a cluster whose members are all healthy.
@@ -67,22 +69,44 @@ async fn check_members(cluster: &Membership) -> Result<()> {
     Ok(())
 }
 
-/// The etcd that last ran on some data, for members that are all stopped when their program changes.
+/// The oldest etcd of a cluster when all its members last ran, for one that is stopped when its program changes.
 #[derive(Serialize, Deserialize)]
 struct LastVersion {
     format: u32,
     version: String,
 }
 
-/// `None` if none is recorded.
-pub fn read_last_version(file: &Path) -> Result<Option<Version>> {
-    let record: Option<LastVersion> = damage::read_json(file, Some(Format("format", LAST_VERSION_FORMAT)))?;
-    Ok(record.and_then(|record| Version::parse(&record.version)))
+/// The versions that the stopped member of a cluster of 3.5 with this data may change to. A lost record rules out only 3.6.
+pub fn requirement_of_stopped_3_5(data: &Path) -> Requirement {
+    let format = Some(Format("format", LAST_VERSION_FORMAT));
+    let record: Option<LastVersion> = damage::read_json(&data.with_file_name(LAST_VERSION_FILE), format)
+        .inspect_err(|error| tracing::warn!(%error, "failed to read the version that etcd last had"))
+        .unwrap_or_default();
+
+    // Stored data: 0.5 recorded no version.
+    match record.and_then(|record| Version::parse(&record.version)) {
+        Some(last) if last >= READY_FOR_3_6 => Requirement::Cluster(V3_5),
+        _ => Requirement::NotReadyFor3_6,
+    }
 }
 
-pub fn record_last_version(file: &Path, version: Version) -> Result<()> {
+pub fn record_last_version(data: &Path, version: Version) -> Result<()> {
     let record = LastVersion { format: LAST_VERSION_FORMAT, version: version.to_string() };
-    Ok(pki::write_if_changed(file, &serde_json::to_string(&record)?)?)
+    Ok(pki::write_if_changed(&data.with_file_name(LAST_VERSION_FILE), &serde_json::to_string(&record)?)?)
+}
+
+/// Keeps the earlier record while a member is down, as the others are when all servers shut down.
+pub async fn record_oldest_version(cluster: &Membership, data: &Path) -> Result<()> {
+    match read_versions(cluster).await {
+        Ok(Versions { own, others }) => record_last_version(
+            data,
+            others.into_iter().fold(own, |oldest, (_, version)| oldest.min(version)),
+        ),
+        Err(error) => {
+            tracing::debug!(error = format!("{error:#}"), "failed to read the versions of etcd's members");
+            Ok(())
+        }
+    }
 }
 
 #[cfg(test)]
@@ -90,14 +114,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn format_1_of_the_last_version_is_read_and_written() {
-        let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/last-version-1.json");
-        let version = read_last_version(&fixture).expect("readable").expect("recorded");
-        assert_eq!(version, V3_5.with_patch(16));
-
+    fn only_an_intact_record_of_a_late_3_5_lets_a_stopped_member_have_3_6() {
         let directory = tempfile::tempdir().expect("a directory");
-        let file = directory.path().join("etcd/last-version.json");
-        record_last_version(&file, version).expect("written");
-        assert_eq!(std::fs::read(file).expect("a file"), std::fs::read(fixture).expect("a file"));
+        let data = directory.path().join("etcd/data");
+        let file = data.with_file_name(LAST_VERSION_FILE);
+        assert_eq!(requirement_of_stopped_3_5(&data), Requirement::NotReadyFor3_6);
+
+        let format_1 = include_str!("../tests/fixtures/last-version-1.json");
+        record_last_version(&data, V3_5.with_patch(16)).expect("written");
+        assert_eq!(std::fs::read_to_string(&file).expect("a file"), format_1);
+
+        for (text, expected) in [
+            (format_1, Requirement::NotReadyFor3_6),
+            (&format_1.replace("16", "32"), Requirement::Cluster(V3_5)),
+            (&format_1[..9], Requirement::NotReadyFor3_6),
+            ("", Requirement::NotReadyFor3_6),
+        ] {
+            std::fs::write(&file, text).expect("written");
+            assert_eq!(requirement_of_stopped_3_5(&data), expected, "{text}");
+        }
     }
 }

@@ -164,6 +164,12 @@ fn an_upgrade_goes_back_if_it_fails_and_no_older_etcd_opens_the_data() {
         "cd /var/lib/skiff; sha256sum --check sum; mv images agent/images; systemctl start skiff-server",
     );
     server.wait_for("skiff kubectl get configmap kept -o name", "configmap/kept");
+
+    // A reboot after an upgrade of the distribution, without any image. The cluster was ready when it last ran.
+    server.wait_for("cat /var/lib/skiff/server/etcd/last-version.json", "3.5.37");
+    server.run("skiff stop; install etcd /usr/local/bin; cd /var/lib/skiff; rm -r server/programs/etcd agent/images /run/started");
+    server.try_run("timeout 120 skiff server").expect_err("a broken etcd");
+    server.run("test -e /run/started");
 }
 
 #[test]

@@ -64,8 +64,8 @@ impl Store {
                 .map_err(Error::Configuration)?,
             None => Registries::default(),
         };
-        for skipped in &registries.skipped {
-            tracing::warn!("skipping a key of registries.yaml: {}", skipped.message);
+        for warning in registries.warnings() {
+            tracing::warn!("registries.yaml: {warning}");
         }
 
         let catalog = Arc::new(Catalog::load(Layout::open(root, Store::uses_user_xattrs())?)?);

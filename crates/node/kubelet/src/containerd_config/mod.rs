@@ -30,7 +30,7 @@ pub struct ContainerdAdditions {
     pub(crate) rewrites: Rewrites,
     /// In the order in which they override each other.
     drop_ins: Vec<DropInSetting>,
-    /// About the keys of `registries.yaml` that have no effect.
+    /// About the entries of `registries.yaml` that cannot be used.
     warnings: Vec<String>,
 }
 
@@ -51,15 +51,16 @@ impl ContainerdAdditions {
         let mut additions = Self { drop_ins: drop_ins::read(data_dir)?, ..Self::default() };
         if let Some(path) = registries {
             let registries = Registries::read(path).with_context(|| path.display().to_string())?;
-            for skipped in &registries.skipped {
-                let problem = format!("{}: {}", path.display(), skipped.message);
-                if mirrors_only && skipped.may_be_mirror {
-                    bail!(
-                        "{problem}; without this key, pulls could bypass --disable-default-registry-endpoint"
-                    );
-                }
-                additions.warnings.push(format!("skipping a key of {problem}"));
+            if mirrors_only && let Some(skipped) = registries.skipped.iter().find(|key| key.may_be_mirror) {
+                bail!(
+                    "{}: {}; without this key, pulls could bypass --disable-default-registry-endpoint",
+                    path.display(),
+                    skipped.message
+                );
             }
+            additions
+                .warnings
+                .extend(registries.warnings().map(|text| format!("{}: {text}", path.display())));
 
             additions.hosts = hosts::render(&registries, mirrors_only);
             additions.credentials = hosts::credential_settings(&registries);

@@ -80,6 +80,15 @@ fn what_k3s_skips_is_skipped_with_a_warning_unless_only_mirrors_may_be_used() {
         ("configs:\n  https://a: {auth: {username: u, password: hunter2}}", "it matches no registry"),
         ("configs:\n  '*':\n    auth: {identity_token: hunter2}", "line 3: configs.*.auth: credentials need"),
         ("configs:\n  a:\n    auth: {password:hunter2}", "configs.a.auth.(hidden): unknown field"),
+        (
+            "configs:\n  a:\n    auth: {password: hunter2}",
+            "line 3: configs.a.auth.password: it needs username",
+        ),
+        ("configs:\n  a:\n    auth: {username: u, password: ''}", "it needs password"),
+        ("configs:\n  a:\n    auth: {auth: hunter2}", "in base64"),
+        ("configs:\n  a:\n    tls: {cert_file: ca.pem}", "it needs key_file"),
+        ("mirrors:\n  a: {endpoint: [b]}\n  a: {endpoint: [c]}", "line 3: it is repeated"),
+        ("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [b]}}", "the same registry"),
     ] {
         let additions = read(file, &[], false).expect(file);
         let [warning] = &additions.warnings[..] else { panic!("{file}: {:?}", additions.warnings) };
@@ -108,14 +117,6 @@ fn invalid_registries_are_refused_with_line_and_field() {
         ("mirrors:\n  a:\n    endpoint: ['ftp://b']", "line 3: endpoint: invalid URL"),
         ("mirrors:\n  a:\n    endpoint: ['https://u:hunter2@b']", "must not contain credentials"),
         ("configs:\n  a:\n    auth: u:hunter2", "line 3: auth: invalid type, expected a map"),
-        ("configs:\n  a:\n    auth: {password: hunter2}", "line 3: auth: username and password must"),
-        ("configs:\n  a:\n    auth: {auth: hunter2}", "in base64"),
-        ("configs:\n  a:\n    tls: {cert_file: ca.pem}", "cert_file and key_file must"),
-        (
-            "configs:\n  a:\n    tls:\n      ca_file: none",
-            "line 4: configs.\"a\".tls.ca_file: \"DIR/none\": No such",
-        ),
-        ("configs:\n  a:\n    tls:\n      ca_file: key.pem", "no unencrypted CERTIFICATE"),
     ];
     for (file, expected) in cases {
         let error = read(file, &[], false).expect_err(file);
@@ -180,24 +181,24 @@ fn rewritten_names_are_below_an_alias_that_leads_only_to_the_mirrors() {
 }
 
 #[test]
-fn entries_that_would_be_dropped_are_refused() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let path = directory.path().join("registries.yaml");
-    let read = |text: &str| {
-        std::fs::write(&path, text).expect("written");
-        ContainerdAdditions::read(Some(&path), false, directory.path())
-    };
+fn repeated_sections_are_joined_and_each_name_of_docker_hub_counts_where_k3s_uses_it() {
+    let file = "mirrors: {a: {endpoint: [m]}}\nmirrors: {docker.io: {}, index.docker.io: {endpoint: [n]}}\n\
+        configs:\n  docker.io: {auth: {username: u, password: p}, tls: {ca_file: ca.pem}}\n  \
+        registry-1.docker.io: {auth: {username: v}, auth: {password: 007}}";
 
-    for (text, expected) in [
-        ("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [b]}}", "the same registry"),
-        (
-            "configs: {docker.io: {auth: {username: u, password: p}}, registry-1.docker.io: {}}",
-            "the same registry",
-        ),
-        ("mirrors: {a: {endpoint: [a]}}\nmirrors: {b: {endpoint: [b]}}", "already set"),
-    ] {
-        let error = format!("{:#}", read(text).expect_err(text));
-        assert!(error.contains(expected), "{text}: {error}");
+    assert!(hosts(file, false, "a").contains("https://m"));
+    assert_eq!(hosts(file, false, "docker.io"), "ca = [\"DIR/ca.pem\"]; [host]; [host.\"https://n\"]");
+    let text = read(file, &[], false).expect("valid").merge(BASE.to_owned(), Path::new("/h"));
+    assert!(text.ends_with("auth]\npassword = \"007\"\nusername = \"v\"\n"), "{text}");
+}
+
+#[test]
+fn an_unusable_certificate_is_reported_and_stays_required() {
+    for (name, expected) in [("none", "No such file"), ("key.pem", "no unencrypted CERTIFICATE")] {
+        let additions = read(&format!("configs:\n  a:\n    tls:\n      ca_file: {name}"), &[], true);
+
+        let ContainerdAdditions { warnings, hosts, .. } = additions.expect("k3s starts");
+        assert!(warnings[0].contains("line 4: ") && warnings[0].contains(expected), "{warnings:?}");
+        assert!(hosts["a"].contains(&format!("ca = [\"DIR/{name}\"]")), "{hosts:?}");
     }
-    read("mirrors: {docker.io: {endpoint: [a]}, index.docker.io: {endpoint: [a]}}").expect("they agree");
 }

@@ -8,11 +8,12 @@ mod skipped;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use api_machinery::decode::{DecodeError, yaml};
+use anyhow::{Result, anyhow, bail, ensure};
+use api_machinery::decode::yaml;
 use base64::Engine as _;
-use serde::de::Error as _;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
 
 pub use self::input::read_text;
 pub use self::rewrites::Rule;
@@ -23,10 +24,14 @@ pub const WILDCARD: &str = "*";
 pub(crate) const DOCKER_HUB: &str = "docker.io";
 /// The host that serves [`DOCKER_HUB`].
 const DOCKER_HUB_HOST: &str = "registry-1.docker.io";
+/// Docker Hub's names in each section. The first that has an entry counts: k3s finds mirrors by an image's registry, and credentials
+/// by the host that is contacted.
+const HUB_IN_MIRRORS: [&str; 3] = [DOCKER_HUB, "index.docker.io", DOCKER_HUB_HOST];
+const HUB_IN_CONFIGS: [&str; 3] = [DOCKER_HUB_HOST, DOCKER_HUB, "index.docker.io"];
 
 /// The whole file.
 #[derive(Default, Deserialize)]
-#[serde(try_from = "File")]
+#[serde(from = "File")]
 pub struct Registries {
     /// By the registry in image names.
     pub mirrors: BTreeMap<Host, Mirror>,
@@ -34,6 +39,8 @@ pub struct Registries {
     pub configs: BTreeMap<Host, HostConfig>,
     /// What has no effect, here as in k3s.
     pub skipped: Vec<Skipped>,
+    /// About the certificates that cannot be read. As in k3s, only the pulls that need them fail.
+    unusable_files: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -66,31 +73,37 @@ fn matches_no_host(key: &str) -> bool {
     key != WILDCARD && key.contains(['*', '/']) && !key.contains('@')
 }
 
-impl TryFrom<File> for Registries {
-    type Error = anyhow::Error;
+impl From<File> for Registries {
+    fn from(file: File) -> Self {
+        let mut registries = Self::default();
+        for (host, mirror) in entries_of_hosts(file.mirrors, HUB_IN_MIRRORS) {
+            let kept = registries.mirrors.entry(host).or_default();
+            if kept.endpoint.is_empty() && !mirror.endpoint.is_empty() {
+                *kept = mirror;
+            }
+        }
 
-    fn try_from(file: File) -> Result<Self> {
-        Ok(Self {
-            mirrors: entries_of_hosts("mirrors", file.mirrors)?,
-            configs: entries_of_hosts("configs", file.configs)?,
-            skipped: Vec::new(),
-        })
+        for (host, config) in entries_of_hosts(file.configs, HUB_IN_CONFIGS) {
+            let auth = if host.0 == WILDCARD { None } else { config.auth };
+            let kept = registries.configs.entry(host).or_default();
+            kept.auth = kept.auth.take().or(auth);
+            kept.tls = kept.tls.take().or(config.tls);
+        }
+        registries
     }
 }
 
-/// Only Docker Hub has several names.
-fn entries_of_hosts<T: PartialEq>(section: &str, entries: BTreeMap<Key, T>) -> Result<BTreeMap<Host, T>> {
-    let mut hosts = BTreeMap::new();
-    for (Key { host, text }, entry) in entries {
-        let Some(host) = host else { continue };
-        ensure!(
-            hosts.get(&host).is_none_or(|earlier| *earlier == entry),
-            "{section}.{text:?} differs from another entry for {}, which is the same registry; write one entry",
-            host.0
-        );
-        hosts.insert(host, entry);
+/// Only Docker Hub has several entries, which come in the order of `hub_names`.
+fn entries_of_hosts<T>(mut entries: BTreeMap<Key, T>, hub_names: [&str; 3]) -> Vec<(Host, T)> {
+    let hub = Host(DOCKER_HUB.to_owned());
+    let mut hosts = Vec::new();
+    for name in hub_names {
+        let key = Key { host: Some(hub.clone()), text: name.to_owned() };
+        hosts.extend(entries.remove(&key).map(|entry| (hub.clone(), entry)));
     }
-    Ok(hosts)
+
+    hosts.extend(entries.into_iter().filter_map(|(key, entry)| Some((key.host?, entry))));
+    hosts
 }
 
 /// `HOST`, `HOST:PORT` or the wildcard. Docker Hub's names are one host.
@@ -102,7 +115,7 @@ impl TryFrom<String> for Host {
     type Error = anyhow::Error;
 
     fn try_from(text: String) -> Result<Self> {
-        if ["index.docker.io", DOCKER_HUB_HOST].contains(&text.as_str()) {
+        if HUB_IN_MIRRORS.contains(&text.as_str()) {
             return Ok(Self(DOCKER_HUB.to_owned()));
         }
         if text.contains('@') {
@@ -171,7 +184,7 @@ impl Host {
 }
 
 /// The mirrors of one registry.
-#[derive(Default, PartialEq, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Mirror {
     /// Tried in order, before the registry itself.
@@ -254,6 +267,15 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
     let mut auth = Auth::deserialize(input)?;
     auth.auth.retain(|letter| !letter.is_ascii_whitespace());
 
+    // containerd pulls anonymously with half a login.
+    if auth.username.is_empty() || auth.password.is_empty() {
+        auth.username.clear();
+        auth.password.clear();
+    }
+    if !is_encoded_login(&auth.auth) {
+        auth.auth.clear();
+    }
+
     // As in containerd's `ParseAuth`, a user name goes before a token, and that before `auth`.
     if !auth.username.is_empty() {
         auth.identity_token.clear();
@@ -262,15 +284,13 @@ fn valid_auth<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Auth>, D::Er
         auth.auth.clear();
     }
 
-    if auth.username.is_empty() != auth.password.is_empty() {
-        return Err(D::Error::custom("username and password must be set together"));
-    }
-    let decoded = base64::engine::general_purpose::STANDARD.decode(&auth.auth);
-    if !auth.auth.is_empty() && !decoded.is_ok_and(|pair| pair.contains(&b':')) {
-        return Err(D::Error::custom("auth must be USERNAME:PASSWORD in base64"));
-    }
-
     Ok(if auth == Auth::default() { None } else { Some(auth) })
+}
+
+/// Whether it is `USERNAME:PASSWORD` in base64, on one line or several.
+fn is_encoded_login(text: &str) -> bool {
+    let joined: String = text.split_ascii_whitespace().collect();
+    base64::engine::general_purpose::STANDARD.decode(joined).is_ok_and(|pair| pair.contains(&b':'))
 }
 
 /// An empty path is unset.
@@ -300,9 +320,10 @@ impl Tls {
 }
 
 fn valid_tls<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Tls>, D::Error> {
-    let tls = Tls::deserialize(input)?;
-    if tls.has_client_certificate() == tls.key_file.as_os_str().is_empty() {
-        return Err(D::Error::custom("cert_file and key_file must be set together"));
+    let mut tls = Tls::deserialize(input)?;
+    if !tls.has_client_certificate() || tls.key_file.as_os_str().is_empty() {
+        tls.cert_file.clear();
+        tls.key_file.clear();
     }
     Ok(if tls == Tls::default() { None } else { Some(tls) })
 }
@@ -319,24 +340,34 @@ impl Registries {
         tls(host).or_else(|| tls(&Host(WILDCARD.to_owned())))
     }
 
-    /// Reads and validates the file, and the certificates that it names. Relative paths start at its directory.
+    /// Validates the text of a file.
+    pub fn parse(text: &str) -> Result<Self> {
+        let (registries, repeated_lines) = decode(text)?;
+        let (document, _) = decode(text)?;
+        Ok(Self { skipped: skipped::find(text, &document, &repeated_lines), ..registries })
+    }
+
+    /// What the user should know of the file. It has no credentials.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let skipped = self.skipped.iter().map(|skipped| format!("skipping a key: {}", skipped.message));
+        skipped.chain(self.unusable_files.iter().cloned())
+    }
+
+    /// The contents of the `text` that this was read from, for another place: paths are as they were resolved, and passwords such as
+    /// `007` are strings.
+    pub fn to_portable(&self, text: &str) -> Result<Value> {
+        let (document, _) = decode::<Value>(text)?;
+        Ok(json!({"mirrors": document["mirrors"], "configs": serde_json::to_value(&self.configs)?}))
+    }
+
+    /// Reads and validates the file, and looks at the certificates that it names. Relative paths start at its directory.
     pub fn read(path: &Path) -> Result<Self> {
         let text = read_text(path)?;
-        let invalid = |error: DecodeError| anyhow!(without_value(&error.to_string()));
-        let mut registries: Self = yaml::from_str(&text).map_err(invalid)?;
-        registries.skipped = skipped::find(&text, &yaml::from_str(&text).map_err(invalid)?);
+        let mut registries = Self::parse(&text)?;
         let path = std::path::absolute(path)?;
         let directory = path.parent().unwrap_or(&path);
 
-        for mirror in registries.mirrors.values_mut().filter(|mirror| mirror.endpoint.is_empty()) {
-            mirror.rewrite.clear();
-        }
-
         for (host, config) in &mut registries.configs {
-            if host.0 == WILDCARD {
-                config.auth = None;
-            }
-
             let Some(tls) = &mut config.tls else { continue };
             for (field, file, label) in [
                 ("ca_file", &mut tls.ca_file, "CERTIFICATE"),
@@ -347,14 +378,22 @@ impl Registries {
                     continue;
                 }
                 *file = directory.join(&*file);
-                check_pem(file, label).with_context(|| {
+                if let Err(error) = check_pem(file, label) {
                     let line = line_of(&text, &["configs", &host.0, field]);
-                    format!("line {line}: configs.{:?}.tls.{field}: {file:?}", host.0)
-                })?;
+                    registries.unusable_files.push(format!(
+                        "pulls may fail: line {line}: configs.{:?}.tls.{field}: {file:?}: {error:#}",
+                        host.0
+                    ));
+                }
             }
         }
         Ok(registries)
     }
+}
+
+/// Decodes as k3s does, with the lines of repeated keys. The sections, and the keys of a host, are fields of structs there.
+fn decode<T: DeserializeOwned>(text: &str) -> Result<(T, Vec<usize>)> {
+    yaml::from_str_with_repetitions(text, &[1, 3]).map_err(|error| anyhow!(without_value(&error.to_string())))
 }
 
 fn check_pem(path: &Path, label: &str) -> Result<()> {
@@ -362,7 +401,7 @@ fn check_pem(path: &Path, label: &str) -> Result<()> {
     let is_usable =
         |block: trust::pem::Pem| block.tag().ends_with(label) && !block.tag().starts_with("ENCRYPTED");
     ensure!(
-        trust::pem::blocks(text.as_bytes()).any(is_usable),
+        trust::pem::blocks_of_file(text.as_bytes()).any(is_usable),
         "the file has no unencrypted {label} in PEM format"
     );
     Ok(())

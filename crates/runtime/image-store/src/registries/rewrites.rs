@@ -13,14 +13,7 @@ const MAX_PATTERN_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub struct Rule {
     pattern: PikeVM,
-    pattern_text: String,
     replacement: String,
-}
-
-impl PartialEq for Rule {
-    fn eq(&self, other: &Self) -> bool {
-        self.pattern_text == other.pattern_text && self.replacement == other.replacement
-    }
 }
 
 /// Decodes a mirror's rules, in the order of their expressions. k3s tries them in a random order.
@@ -38,7 +31,7 @@ pub(super) fn valid_rules<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<Rul
             let message = format!("{text:?} is not a valid regular expression, or is too large");
             return Err(D::Error::custom(message));
         };
-        compiled.push(Rule { pattern, pattern_text: text, replacement });
+        compiled.push(Rule { pattern, replacement });
     }
     Ok(compiled)
 }

@@ -77,6 +77,23 @@ pub fn from_str<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
     read_single_document(text).map_err(|error| with_invisible_character(error, text))
 }
 
+/// Reads a file that may repeat keys, as go-yaml v2 reads it into a struct: the last value counts, but a repeated field gets the entries
+/// of both its maps. `struct_depths` are the levels whose keys are fields, from 1. Also returns the line of each repetition.
+///
+/// # Errors
+/// Those of [`from_str`], but for duplicate keys.
+pub fn from_str_with_repetitions<T: DeserializeOwned>(
+    text: &str,
+    struct_depths: &'static [usize],
+) -> Result<(T, Vec<usize>), DecodeError> {
+    check_size(text)?;
+    let read = tree::with_joined_maps(text, struct_depths, |document| {
+        let repeated = document.duplicates.iter().filter(|duplicate| !duplicate.by_merge);
+        Ok((deserialize_single(&document)?, repeated.map(|duplicate| duplicate.line).collect()))
+    });
+    read.map_err(|error| with_invisible_character(error, text))
+}
+
 fn with_invisible_character(error: DecodeError, text: &str) -> DecodeError {
     match error {
         DecodeError::Yaml(mut error) => {
@@ -88,19 +105,24 @@ fn with_invisible_character(error: DecodeError, text: &str) -> DecodeError {
 }
 
 fn read_single_document<T: DeserializeOwned>(text: &str) -> Result<T, DecodeError> {
-    if text.len() > MAX_BYTES {
-        return Err(DecodeError::TooLarge);
-    }
-
+    check_size(text)?;
     tree::with_document(text, |document| {
         if let Some(duplicate) = document.duplicates.iter().find(|duplicate| !duplicate.by_merge) {
             return Err(invalid_line(duplicate.line, &duplicate.message));
         }
-        if document.has_more {
-            return Err(invalid("the file has more than one document"));
-        }
-        T::deserialize(&document.root).map_err(DecodeError::Yaml)
+        deserialize_single(&document)
     })
+}
+
+fn check_size(text: &str) -> Result<(), DecodeError> {
+    if text.len() > MAX_BYTES { Err(DecodeError::TooLarge) } else { Ok(()) }
+}
+
+fn deserialize_single<T: DeserializeOwned>(document: &tree::Document<'_>) -> Result<T, DecodeError> {
+    if document.has_more {
+        return Err(invalid("the file has more than one document"));
+    }
+    T::deserialize(&document.root).map_err(DecodeError::Yaml)
 }
 
 /// The text of a file, without its byte order mark: UTF-16 if the mark says so, otherwise UTF-8.

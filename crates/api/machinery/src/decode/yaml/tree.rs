@@ -62,6 +62,15 @@ pub(super) fn with_document<T>(
     text: &str,
     read: impl FnOnce(Document<'_>) -> Result<T, DecodeError>,
 ) -> Result<T, DecodeError> {
+    with_joined_maps(text, &[], read)
+}
+
+/// As [`with_document`], but a key that is repeated at one of `joined_depths` gets the entries of both its maps.
+pub(super) fn with_joined_maps<T>(
+    text: &str,
+    joined_depths: &'static [usize],
+    read: impl FnOnce(Document<'_>) -> Result<T, DecodeError>,
+) -> Result<T, DecodeError> {
     if text.bytes().any(|byte| byte < b' ' && !matches!(byte, b'\t' | b'\n' | b'\r')) {
         return Err(invalid("control characters are not allowed"));
     }
@@ -70,7 +79,7 @@ pub(super) fn with_document<T>(
     let mut tab_lines = Vec::new();
     let mut reparsed = 0;
     loop {
-        let builder = Builder { tab_lines: tab_lines.clone(), ..Builder::default() };
+        let builder = Builder { tab_lines: tab_lines.clone(), joined_depths, ..Builder::default() };
         let failure = match builder.parse(&text) {
             Ok(document) => return read(document),
             Err(failure) => failure,
@@ -151,6 +160,7 @@ struct OpenCollection<'a> {
 struct Builder<'a> {
     /// Lines whose tab indentation was rewritten, and that no flow collection has covered yet.
     tab_lines: Vec<usize>,
+    joined_depths: &'static [usize],
     open: Vec<OpenCollection<'a>>,
     anchors: BTreeMap<usize, (Node<'a>, Size)>,
     duplicates: Vec<Duplicate<'a>>,
@@ -347,11 +357,27 @@ impl<'a> Builder<'a> {
                 Some(Key::Name { name, is_string, line }) => {
                     // Upstream reports the line on which the value begins; for a scalar that is its key's.
                     let line = if matches!(node.content, Content::Scalar(..)) { line } else { node.line };
-                    self.set_entry(name, Node { line, ..node }, is_string, false);
+                    let content = self.join_with_earlier(&name, node.content)?;
+                    self.set_entry(name, Node { line, content }, is_string, false);
                 }
             },
         }
         Ok(())
+    }
+
+    /// The value of the key `name`, with the entries of its earlier map if maps are joined at this depth.
+    fn join_with_earlier(&mut self, name: &str, content: Content<'a>) -> Result<Content<'a>, Failure> {
+        if self.joined_depths.contains(&self.open.len())
+            && let Some(OpenCollection { children: Children::Entries { entries, .. }, .. }) = self.open.last()
+            && let Some(Node { line, content: Content::Mapping(earlier) }) = entries.get(name).cloned()
+            && let Content::Mapping(later) = &content
+        {
+            self.charge_copy(Size { nodes: earlier.len(), ..Size::default() }, line)?;
+            let mut joined = BTreeMap::new();
+            joined.extend(earlier.iter().chain(later.iter()).cloned());
+            return Ok(Content::Mapping(joined.into_iter().collect()));
+        }
+        Ok(content)
     }
 
     /// As in go-yaml v2, merged values replace the keys before them, and the first mapping of a list wins.

@@ -67,7 +67,6 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
         hosts.extend(format!("\n{address} {node}\n{}", render_hosts(&description)).bytes());
     }
     files.push((RESOLVER.into(), environment::render_resolv_conf(&description).into()));
-    let registries = mirrors::render(&description)?;
 
     change_root(&layout.node(node).join("root")).context("cannot change to the node's root directory")?;
     mount_kernel_file_systems(has_own_cgroups)?;
@@ -81,15 +80,16 @@ pub fn enter(layout: &Layout, node: &str) -> Result<()> {
     for (path, contents) in files {
         write_unless_equal(&path, &contents).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    if let Some(text) = registries {
-        let path = Path::new(mirrors::NODE_FILE);
-        create_parent(path)?;
-        host::files::write_atomic(path, text.as_bytes(), 0o600).context("cannot write registries.yaml")?;
-    }
     bind(Path::new("/proc/self/exe"), Path::new(PROGRAM))?;
     make_read_only(Path::new(PROGRAM))?;
     for volume in description.volumes.iter().filter(|volume| volume.node.is_none_or(|only| only == index)) {
         mount_volume(volume).with_context(|| format!("cannot share {}", volume.source.display()))?;
+    }
+    // After the volumes, since one may bring the node's registries.yaml.
+    if let Some(text) = mirrors::render(&description)? {
+        let path = Path::new(mirrors::NODE_FILE);
+        create_parent(path)?;
+        host::files::write_atomic(path, text.as_bytes(), 0o600).context("cannot write registries.yaml")?;
     }
 
     rustix::mount::unmount(OLD_ROOT, UnmountFlags::DETACH).context("cannot unmount this machine's root")?;

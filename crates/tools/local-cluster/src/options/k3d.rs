@@ -8,7 +8,8 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::decode::yaml;
-use serde_json::{Value, json};
+use image_store::registries::Registries;
+use serde_json::Value;
 
 use super::foreign::Field;
 use super::{ConfigFile, check_size, read_bytes};
@@ -87,7 +88,11 @@ fn translate_registry(mut registry: Field, file: &mut ConfigFile) -> Result<()> 
 
     let name = registry.take("name");
     let default_name = format!("k3d-{}-registry", file.settings.name.as_deref().unwrap_or("k3s-default"));
-    file.registry_name = Some(host_name(&name.path, &name.text()?.unwrap_or(default_name))?);
+    let name = host_name(&name.path, &name.text()?.unwrap_or(default_name))?;
+    // It has that name anyway, which must keep meaning the loopback address.
+    if name != "localhost" {
+        file.registry_name = Some(name);
+    }
 
     // In v1alpha2 it is only a switch.
     if registry.value != true {
@@ -107,19 +112,9 @@ fn translate_registries_file(config: Field, file: &mut ConfigFile) -> Result<()>
         }
     };
 
-    let value = yaml::from_str(&text).context(config.path.clone())?;
-    let mut document = Field { path: config.path, value };
-    let [mirrors, configs] = ["mirrors", "configs"].map(|key| document.take(key).value);
-    for section in [&mirrors, &configs] {
-        ensure!(
-            section.is_object() || section.is_null(),
-            "{}: mirrors and configs must be maps",
-            document.path
-        );
-    }
-
-    file.registries = Some(json!({"mirrors": mirrors, "configs": configs}));
-    file.report_unused(document);
+    let registries = Registries::parse(&text).context(config.path.clone())?;
+    file.warnings.extend(registries.warnings().map(|warning| format!("{}: {warning}", config.path)));
+    file.registries = Some(registries.to_portable(&text)?);
     Ok(())
 }
 
@@ -326,5 +321,21 @@ options:
         assert_eq!(file.registry_name.as_deref(), Some("registry.localhost"));
         assert!(file.registries.is_some_and(|file| file["mirrors"]["docker.io"].is_object()));
         assert_eq!(file.warnings, ["token has no effect"]);
+    }
+
+    #[test]
+    fn registries_are_validated_and_their_passwords_stay_text() {
+        let parse = |registries: &str| {
+            ConfigFile::parse(&format!(
+                "{{apiVersion: k3d.io/v1alpha5, kind: Simple, registries: {registries}}}"
+            ))
+        };
+
+        let file = parse(r#"{config: "configs:\n a: {}\n a: {auth: {username: no, password: 0123}}"}"#);
+        let auth = &file.expect("k3d takes it").registries.expect("set")["configs"]["a"]["auth"];
+        assert_eq!([&auth["username"], &auth["password"]], ["no", "0123"]);
+
+        assert!(parse(r#"{config: "mirrors:\n a: {endpoint: ['ftp://b']}"}"#).is_err());
+        assert_eq!(parse("{create: {name: localhost}}").expect("valid").registry_name, None);
     }
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use api_machinery::decode::yaml;
 use image_store::registries::{Registries, read_text};
 use serde_json::{Value, json};
 
@@ -21,7 +20,7 @@ pub fn has_own_file(description: &Description) -> bool {
         && (description.registries.is_some() || description.named_registry().is_some())
 }
 
-/// The text of [`NODE_FILE`]: this machine's entries, and over them the cluster's.
+/// The text of [`NODE_FILE`]: the entries of the [`MACHINE_FILE`] that this node sees, and over them the cluster's.
 pub fn render(description: &Description) -> Result<Option<String>> {
     if !has_own_file(description) {
         return Ok(None);
@@ -35,11 +34,8 @@ pub fn render(description: &Description) -> Result<Option<String>> {
     Ok(Some(format!("{:#}\n", merge(&of_machine, description))))
 }
 
-/// A file's contents with absolute paths, and with passwords such as `007` as strings.
 fn read_portable(path: &Path) -> Result<Value> {
-    let document: Value = yaml::from_str(&read_text(path)?)?;
-    let configs = serde_json::to_value(Registries::read(path)?.configs)?;
-    Ok(json!({"mirrors": document["mirrors"], "configs": configs}))
+    Registries::read(path)?.to_portable(&read_text(path)?)
 }
 
 fn merge(of_machine: &Value, description: &Description) -> Value {

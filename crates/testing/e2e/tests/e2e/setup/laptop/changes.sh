@@ -102,17 +102,20 @@ refuses no-such-flag cluster update --agent-arg no-such-flag
 [[ $(cluster update) != *no-such-flag* ]]
 eventually says saved fetch localhost:8081/data/log
 
-# k3d's names reach nodes and pods, and that of the registry is one for images.
+# k3d's names reach nodes and pods, and that of the registry is one for images. A mounted registries.yaml still applies.
+echo 'mirrors: {mounted.test: {endpoint: [nas.test]}}' >mirrors.yaml
 cluster update --config - <<'YAML'
 kind: Simple
 apiVersion: k3d.io/v1alpha5
 agents: 1
+volumes: [{volume: ./mirrors.yaml:/etc/skiff/registries.yaml, nodeFilters: [all]}]
 hostAliases: [{ip: 192.0.2.5, hostnames: [nas.test]}]
 registries: {create: {name: images.test, hostPort: "5001"}}
 options: {k3s: {extraArgs: [
   {arg: --cluster-cidr=10.244.0.0/16, nodeFilters: [server:0]}, {arg: --service-cidr=10.96.0.0/16, nodeFilters: [server:0]}]}}
 YAML
 says 192.0.2.5 cluster exec node-2 -- getent hosts nas.test
+says mounted.test cluster exec node-2 -- cat /run/skiff/registries.yaml
 skopeo --insecure-policy copy --quiet --dest-tls-verify=false oci-archive:out/images/busybox.tar docker://localhost:5001/tool:1
 kubectl run names --image images.test:5001/tool:1 -- sh -c 'nslookup nas.test; wget -q -O - http://images.test:5000/v2/_catalog'
 eventually says '["tool"]' kubectl logs names

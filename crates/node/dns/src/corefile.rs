@@ -17,7 +17,7 @@ pub(crate) enum SyntaxError {
     Unexpected(usize, char),
     #[error("{0:?} has no complete block in braces")]
     Incomplete(String),
-    #[error("line {0}: a quoted text does not end on this line")]
+    #[error("line {0}: a quoted text does not end")]
     OpenQuote(usize),
 }
 
@@ -28,8 +28,11 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
     // A list of zones may go on after a comma.
     let mut continues = false;
 
-    for (line, content) in (1..).zip(text.trim_start_matches('\u{feff}').lines()) {
-        for word in split_words(content).ok_or(SyntaxError::OpenQuote(line))? {
+    let mut rest = text.trim_start_matches('\u{feff}');
+    let mut line = 1;
+    while !rest.is_empty() {
+        let (words, after) = split_line(rest).ok_or(SyntaxError::OpenQuote(line))?;
+        for word in words {
             match (word, current.last_mut()) {
                 ("{", Some(_)) if enclosing.len() < MAX_DEPTH => enclosing.push(std::mem::take(&mut current)),
                 ("{", _) => return Err(SyntaxError::Unexpected(line, '{')),
@@ -48,6 +51,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
 
         let last_word = current.last().and_then(|last| last.words.last());
         continues &= last_word.is_some_and(|word| word.ends_with(','));
+        line += rest[..rest.len() - after.len()].matches('\n').count();
+        rest = after;
     }
 
     match enclosing.first().and_then(|top| top.last()) {
@@ -56,11 +61,13 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Directive<'_>>, SyntaxError> {
     }
 }
 
-/// The words of a line before its comment. A quoted one loses its quotes and keeps its backslashes. `None` if a quote stays open.
-pub(crate) fn split_words(line: &str) -> Option<Vec<&str>> {
+/// The words of the first line before its comment, and the text after that line. A quoted word may span lines, loses its quotes and
+/// keeps its backslashes. `None` if a quote stays open.
+pub(crate) fn split_line(text: &str) -> Option<(Vec<&str>, &str)> {
+    let is_blank = |letter: char| letter.is_whitespace() && letter != '\n';
     let mut words = Vec::new();
-    let mut rest = line.trim_start();
-    while !rest.is_empty() && !rest.starts_with('#') {
+    let mut rest = text.trim_start_matches(is_blank);
+    while !rest.is_empty() && !rest.starts_with(['#', '\n']) {
         let (word, after) = match rest.strip_prefix('"') {
             Some(quoted) => split_at_closing_quote(quoted)?,
             None => rest.split_at(
@@ -68,9 +75,9 @@ pub(crate) fn split_words(line: &str) -> Option<Vec<&str>> {
             ),
         };
         words.push(word);
-        rest = after.trim_start();
+        rest = after.trim_start_matches(is_blank);
     }
-    Some(words)
+    Some((words, rest.split_once('\n').map_or("", |(_, after)| after)))
 }
 
 fn split_at_closing_quote(text: &str) -> Option<(&str, &str)> {

@@ -281,6 +281,16 @@ mod tests {
     }
 
     #[test]
+    fn a_quoted_text_may_span_lines_and_a_comment_has_none() {
+        let text = "# 19\" rack\na.example {\n template IN ANY {\n authority \". SOA ns. me. (\r\n 1 60 60 60 60 )\"\n }\n}\n\
+                    b.example {\n forward . 192.0.2.1 # \"office\n}\nc.example {\n}";
+        let (domains, problems) = parse(COREDNS_CUSTOM, "x.server", text);
+
+        assert_eq!(servers(&domains, "b.example"), "192.0.2.1:53");
+        assert!(problems.len() == 1 && problems[0].contains("block at line 11:"), "{problems:?}");
+    }
+
+    #[test]
     fn an_override_forwards_zones_in_order_and_leaves_the_rest_to_the_node() {
         let text = "forward corp.example 192.0.2.1 {\n except www.corp.example\n force_tcp\n policy sequential\n}\n\
                     forward example /etc/resolv.conf\nforward . 192.0.2.2";
@@ -331,7 +341,13 @@ mod tests {
             (COREDNS_CUSTOM, "x.override", "template IN A {\n match a\n}", "needs `fallthrough`"),
             (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"a A b\"\n}", "line 2: expected `NAME"),
             (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"{{ if 1 }}\"\n}", "only .Name"),
-            (COREDNS_CUSTOM, "x.override", "template IN A {\n answer \"a\n}", "does not end on this line"),
+            (
+                COREDNS_CUSTOM,
+                "x.override",
+                "template IN A {\n answer \"a\n}",
+                "line 2: a quoted text does not end",
+            ),
+            (COREDNS_CUSTOM, "x.override", "forward . 127.0.0.1:5301", "another port of CoreDNS"),
             (COREDNS_CUSTOM, "x.override", "rewrite type ANY HINFO", "only `rewrite"),
             (COREDNS_CUSTOM, "x.override", "rewrite name regex ( a", "not a valid regular expression"),
             (COREDNS_CUSTOM, "x.override", "rewrite name regex a{999}{999} a", "too large"),

@@ -62,6 +62,10 @@ impl Forward {
         Ok(forward)
     }
 
+    pub fn has_loopback_server(&self) -> bool {
+        self.route.servers.iter().flatten().any(|server| server.ip().is_loopback())
+    }
+
     pub fn covers(&self, name: &str) -> bool {
         is_in_zone(name, &self.zone) && !self.except.iter().any(|zone| is_in_zone(name, zone))
     }

@@ -151,6 +151,11 @@ impl Plugins {
             }
             "forward" => {
                 let forward = Forward::parse(directive, block.own_addresses)?;
+                if block.is_main && forward.has_loopback_server() {
+                    return Err(PluginError::Invalid(
+                        "forward: in k3s a loopback address leads to another port of CoreDNS, which is not served here",
+                    ));
+                }
                 push_limited(&mut self.forwards, forward, "forward", MAX_RULES)
             }
             other if IGNORED_PLUGINS.contains(&other) => Ok(()),

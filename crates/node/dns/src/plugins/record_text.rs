@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::corefile::split_words;
+use crate::corefile::split_line;
 use crate::message::{Name, Record, RecordData, record_type};
 
 /// That of CoreDNS's library.
@@ -16,7 +16,9 @@ pub(super) fn parse(text: &str) -> Option<Record> {
     if text.len() > MAX_TEXT_BYTES {
         return None;
     }
-    let words = split_words(text)?;
+    // Data in parentheses may span lines.
+    let text = text.replace('\n', " ");
+    let (words, _) = split_line(&text)?;
     let (owner, mut rest) = words.split_first()?;
 
     let mut ttl_seconds = DEFAULT_TTL_SECONDS;

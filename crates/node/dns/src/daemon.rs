@@ -12,6 +12,7 @@ use anyhow::{Context as _, Result, ensure};
 use api_machinery::entropy::Entropy;
 use clap::Args;
 use host::bind_mounts::is_same_file;
+use host::daemon_log;
 use host::process::Identity;
 use offload::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,7 +26,10 @@ use crate::updates::Desired;
 
 pub(crate) const COMMAND: &str = "dns-daemon";
 pub(crate) const SOCKET: &str = "daemon.sock";
+pub(crate) const LOG: &str = "daemon.log";
 const MAX_UPDATE_BYTES: u32 = 256 << 20;
+/// The agent rotates the log at half of this, but queries are logged also while the agent is stopped.
+const MAX_LOG_BYTES: u64 = 2 * daemon_log::MAX_BYTES;
 
 /// Flags of `skiff dns-daemon`, which only an agent passes.
 #[derive(Args, Clone, Debug)]
@@ -78,6 +82,7 @@ pub async fn run(flags: DaemonFlags, shutdown: CancellationToken) -> Result<()> 
     tokio::select! {
         outcome = follow_agents(for_updates, &mut responder, port) => outcome,
         Err(error) = metrics::serve(for_metrics) => Err(error).context("failed to accept the agent's connection"),
+        never = daemon_log::keep_rotating_above(directory.join(LOG), MAX_LOG_BYTES) => match never {},
         () = shutdown.cancelled() => Ok(()),
     }
 }
@@ -125,4 +130,34 @@ pub fn is_daemon(process: &Identity, data_dir: &Path) -> bool {
     let arguments = process.arguments();
     let [_program, command, _data_dir_flag, directory, ..] = arguments.as_slice() else { return false };
     command == COMMAND && is_same_file(Path::new(directory), data_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_log_is_rotated_without_an_agent() {
+        let data = tempfile::tempdir().expect("a directory");
+        let log = directory_in(data.path()).join(LOG);
+        std::fs::create_dir_all(directory_in(data.path())).expect("created");
+        std::fs::File::create(&log).and_then(|file| file.set_len(MAX_LOG_BYTES + 1)).expect("written");
+        let flags = DaemonFlags {
+            data_dir: data.path().to_owned(),
+            address: vec![[127, 0, 0, 1].into()],
+            cluster_domain: "cluster.local".to_owned(),
+            resolv_conf: None,
+            no_redirect: false,
+        };
+
+        let emptied = tokio::time::timeout(std::time::Duration::from_secs(60), async {
+            while std::fs::metadata(&log).expect("a log").len() > 0 {
+                tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+            }
+        });
+        tokio::select! {
+            outcome = run(flags, CancellationToken::new()) => panic!("{outcome:?}"),
+            outcome = emptied => outcome.expect("rotated"),
+        }
+    }
 }

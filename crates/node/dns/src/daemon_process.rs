@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::daemon::{COMMAND, SOCKET, directory_in, is_daemon, socket_in};
+use crate::daemon::{COMMAND, LOG, SOCKET, directory_in, is_daemon, socket_in};
 use crate::responder::ResponderConfig;
 use crate::updates::Desired;
 
@@ -76,7 +76,7 @@ impl Supervised for DaemonProcess<'_> {
     }
 
     fn log_file(&self) -> PathBuf {
-        directory_in(&self.config.data_dir).join("daemon.log")
+        directory_in(&self.config.data_dir).join(LOG)
     }
 
     /// One that has lost its socket counts as a predecessor.

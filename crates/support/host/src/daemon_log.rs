@@ -1,5 +1,6 @@
 //! Rotates the log of a daemon, which keeps the file open and appends to it.
 
+use std::convert::Infallible;
 use std::io::{self, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -44,8 +45,12 @@ pub fn rotate(path: &Path, limit: u64) -> io::Result<()> {
 
 /// Rotates the log if it has more than [`MAX_BYTES`]. The caller's other work goes on meanwhile.
 pub async fn rotate_if_large(path: PathBuf) {
+    rotate_if_above(path, MAX_BYTES).await;
+}
+
+async fn rotate_if_above(path: PathBuf, limit: u64) {
     let log = path.clone();
-    let rotated = small_code::spawn_blocking(move || rotate(&log, MAX_BYTES)).await;
+    let rotated = small_code::spawn_blocking(move || rotate(&log, limit)).await;
     if let Err(error) = rotated.unwrap_or_else(|error| Err(error.into())) {
         tracing::warn!(%error, path = %path.display(), "failed to rotate a log");
     }
@@ -53,8 +58,13 @@ pub async fn rotate_if_large(path: PathBuf) {
 
 /// Rotates the log at [`MAX_BYTES`], until the future is dropped.
 pub async fn keep_rotating(path: PathBuf) {
+    match keep_rotating_above(path, MAX_BYTES).await {}
+}
+
+/// Rotates the log at `limit` bytes.
+pub async fn keep_rotating_above(path: PathBuf, limit: u64) -> Infallible {
     loop {
-        rotate_if_large(path.clone()).await;
+        rotate_if_above(path.clone(), limit).await;
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }

@@ -15,6 +15,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use trust::{ClientChain, Roots};
 
+use crate::identity::read_bundle;
 use crate::subject::Subject;
 
 /// The conventional request headers of a front proxy.
@@ -51,8 +52,8 @@ impl ClientAuthenticator {
     /// # Errors
     /// A bundle has no CA certificate.
     pub fn new(users: Option<&[u8]>, front_proxies: Option<&[u8]>) -> Result<ClientAuthenticator> {
-        let user_cas = trust::pem::certificates(users.unwrap_or_default());
-        let front_proxy_cas = trust::pem::certificates(front_proxies.unwrap_or_default());
+        let user_cas = read_bundle("the client CA", users.unwrap_or_default());
+        let front_proxy_cas = read_bundle("the front proxy CA", front_proxies.unwrap_or_default());
 
         let mut authenticator = ClientAuthenticator::default();
         if users.is_some() {

@@ -193,7 +193,7 @@ impl Server {
 }
 
 fn build_serving_tls(tls: Tls<'_>, options: &TlsOptions, only_http1: bool) -> Result<ServingTls> {
-    let chain = trust::pem::certificates(tls.chain);
+    let chain = crate::identity::read_bundle("the serving certificate", tls.chain);
     let key = trust::pem::private_key(tls.key)?;
     let mut config = options
         .builder()?

@@ -8,6 +8,7 @@ use offload::Mutex;
 use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
 
 use crate::reload::Reloading;
@@ -121,9 +122,19 @@ fn read_file(path: &Path) -> Result<Vec<u8>, IdentityError> {
     offload::fs::read(path).map_err(|error| IdentityError::Read(path.to_owned(), error))
 }
 
+/// The certificates of a PEM text. Go skips a malformed one too, but then only some handshakes fail, with no hint of why.
+pub fn read_bundle(source: &str, pem: &[u8]) -> Vec<CertificateDer<'static>> {
+    let found = trust::pem::certificates(pem);
+    let skipped = trust::pem::count_certificate_starts(pem).saturating_sub(found.len());
+    if skipped > 0 {
+        tracing::warn!(source, skipped, "skipped certificates that are cut off, indented or not valid PEM");
+    }
+    found
+}
+
 /// Parses a certificate chain and checks that the key belongs to it.
 fn certified_key(certificate: &[u8], key: &[u8]) -> Result<Arc<CertifiedKey>, IdentityError> {
-    let chain = trust::pem::certificates(certificate);
+    let chain = read_bundle("a certificate chain", certificate);
     if chain.is_empty() {
         return Err(IdentityError::Empty);
     }

@@ -12,6 +12,7 @@ use crate::private_key::{to_pkcs8, to_sec1};
 
 const BASE64: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
+const DASHES: &[u8] = b"-----";
 
 /// Why a text yields no private key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,9 +31,25 @@ pub fn blocks(text: &[u8]) -> impl Iterator<Item = Pem> {
     std::iter::from_fn(move || next_block(&mut lines))
 }
 
-/// Windows starts a file with a byte order mark, for which Go would skip the first block without a word.
-fn blocks_of_file(text: &[u8]) -> impl Iterator<Item = Pem> {
-    blocks(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text))
+/// Like [`blocks`], but with the marks that editors and `cat` leave on a file, for which Go would skip a block without a word:
+/// byte order marks, lines that end in CR, and text right after a block's last line, such as the next file's first.
+pub fn blocks_of_file(text: &[u8]) -> impl Iterator<Item = Pem> {
+    let mut lines = text
+        .split(|byte| b"\r\n".contains(byte))
+        .flat_map(split_after_end)
+        .map(|line| line.strip_prefix("\u{feff}".as_bytes()).unwrap_or(line).trim_ascii_end())
+        .filter(|line| !line.is_empty());
+    std::iter::from_fn(move || next_block(&mut lines))
+}
+
+fn split_after_end(line: &[u8]) -> [&[u8]; 2] {
+    let Some(label) = line.strip_prefix(b"-----END ") else { return [line, &[]] };
+    let Some(length) = label.windows(DASHES.len()).position(|window| window == DASHES) else {
+        return [line, &[]];
+    };
+
+    let rest = &label[length + DASHES.len()..];
+    [&line[..line.len() - rest.len()], rest]
 }
 
 fn next_block(lines: &mut dyn Iterator<Item = &[u8]>) -> Option<Pem> {
@@ -56,7 +73,7 @@ fn next_block(lines: &mut dyn Iterator<Item = &[u8]>) -> Option<Pem> {
 }
 
 fn decode_block(label: &[u8], body: &[&[u8]]) -> Option<Pem> {
-    let label = String::from_utf8_lossy(label.strip_suffix(b"-----")?);
+    let label = String::from_utf8_lossy(label.strip_suffix(DASHES)?);
     let (headers, data) = body.split_at(body.iter().take_while(|line| line.contains(&b':')).count());
     if !headers.is_empty() && data.is_empty() {
         return None;
@@ -81,6 +98,12 @@ pub fn certificates(text: &[u8]) -> Vec<CertificateDer<'static>> {
         .filter(|block| block.tag() == "CERTIFICATE" && block.headers().iter().next().is_none())
         .map(|block| block.into_contents().into())
         .collect()
+}
+
+/// How many certificates begin in a text, whether or not they are well-formed.
+pub fn count_certificate_starts(text: &[u8]) -> usize {
+    const START: &[u8] = b"-----BEGIN CERTIFICATE-----";
+    text.windows(START.len()).filter(|window| *window == START).count()
 }
 
 /// Whether a block's label is that of a private key. The rest of the label does not decide how it is decoded.

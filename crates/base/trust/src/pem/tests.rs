@@ -40,10 +40,26 @@ fn an_encrypted_key_is_told_from_a_missing_one() {
 }
 
 #[test]
-fn a_file_may_start_with_a_byte_order_mark() {
-    let saved = |label| format!("\u{feff}{}", encode(label, b"a"));
-    assert_eq!(certificates(saved("CERTIFICATE").as_bytes()).len(), 1);
-    assert!(private_key(saved("PRIVATE KEY").as_bytes()).is_ok());
+fn files_that_were_edited_or_joined_lose_no_block() {
+    let [first, second] = [b"a", b"b"].map(|der| encode("CERTIFICATE", der));
+    let key = encode("PRIVATE KEY", b"a");
+    for text in [
+        format!("\u{feff}{first}\u{feff}{second}\u{feff}{key}"),
+        format!("{}{}\u{feff}{key}", first.trim_end(), second.trim_end()),
+        format!("{}%\n{} # CA\n{}%", first.trim_end(), second.trim_end(), key.trim_end()),
+        format!("{first}{second}{key}").replace('\n', "\r"),
+    ] {
+        let found: Vec<u8> = certificates(text.as_bytes()).iter().flat_map(|der| der.to_vec()).collect();
+        assert_eq!(found, b"ab", "{text:?}");
+        assert!(private_key(text.as_bytes()).is_ok(), "{text:?}");
+    }
+}
+
+#[test]
+fn a_certificate_that_is_commented_out_or_cut_off_is_counted_but_not_read() {
+    let whole = encode("CERTIFICATE", b"a");
+    let text = format!("#{whole}{whole}{}", &whole[..30]);
+    assert_eq!((certificates(text.as_bytes()).len(), count_certificate_starts(text.as_bytes())), (1, 3));
 }
 
 #[test]

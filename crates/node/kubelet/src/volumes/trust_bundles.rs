@@ -25,11 +25,20 @@ pub(super) fn anchors(
 
     let mut certificates = BTreeSet::new();
     for bundle in selected {
-        certificates.extend(
-            trust::pem::blocks(bundle.spec.trust_bundle.as_bytes()).map(trust::pem::Pem::into_contents),
-        );
+        certificates.extend(certificates_of(&bundle.spec.trust_bundle));
     }
     Ok(certificates.iter().map(|anchor| pki::certificate_pem(anchor)).collect())
+}
+
+fn certificates_of(bundle: &str) -> Vec<Vec<u8>> {
+    let found = Vec::from_iter(trust::pem::blocks(bundle.as_bytes()).map(trust::pem::Pem::into_contents));
+    if !found.is_empty() {
+        return found;
+    }
+
+    // Stored data: 0.5 accepted blocks that are indented or lack the line feed between them.
+    let unindented = Vec::from_iter(bundle.lines().map(str::trim_start)).join("\n");
+    trust::pem::blocks_of_file(unindented.as_bytes()).map(trust::pem::Pem::into_contents).collect()
 }
 
 fn select_bundles<'a>(
@@ -69,6 +78,14 @@ mod tests {
         let bundle = json!({"metadata": {"name": name, "labels": {"env": env}},
             "spec": {"signerName": signer, "trustBundle": text}});
         Arc::new(serde_json::from_value(bundle).expect("a bundle"))
+    }
+
+    #[test]
+    fn a_stored_bundle_that_go_cannot_read_keeps_its_certificates() {
+        let both = block("AQ==") + &block("Ag==");
+        for stored in [format!("  {}", both.replace('\n', "\n  ")), both.replace("-\n-", "--")] {
+            assert_eq!(certificates_of(&stored), [[1], [2]], "{stored}");
+        }
     }
 
     #[test]

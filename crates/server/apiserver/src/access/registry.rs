@@ -99,7 +99,8 @@ impl Access {
         }
 
         let chain = STANDARD.decode(new.str_at("/status/certificate")).ok()?;
-        let certificate = ClientCertificate::read(trust::pem::certificates(&chain).first()?)?;
+        let leaf = trust::pem::blocks(&chain).next()?;
+        let certificate = ClientCertificate::read(&leaf.into_contents().into())?;
         Some(IssuedCertificate(Box::new(certificate)))
     }
 

@@ -156,7 +156,7 @@ fn service_ranges(ranges: &[Range]) -> Result<(Range, Option<Range>)> {
 
 /// All certificates in a file, of which there must be one.
 fn read_certificates(flag: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>> {
-    let found = trust::pem::certificates(&read_file(flag, path)?);
+    let found = api_client::identity::read_bundle(flag, &read_file(flag, path)?);
     if found.is_empty() {
         bail!("{flag}: {} holds no certificate", path.display());
     }

@@ -108,7 +108,7 @@ impl Verifier {
     /// All keys in a PEM file, of which there must be one.
     pub(super) fn all_from_pem(pem: &str) -> Result<Vec<Verifier>, TokenError> {
         let mut found = Vec::new();
-        for block in trust::pem::blocks(pem.as_bytes()) {
+        for block in trust::pem::blocks_of_file(pem.as_bytes()) {
             let der = block.contents();
             match block.tag() {
                 "PUBLIC KEY" => found.push(Verifier::new(der)?),

@@ -558,6 +558,7 @@ mod tests {
         new.verify(&token, &own, at(2000)).expect("good");
         let both = format!("{}{}", old.public_key_pem(), new.public_key_pem());
         new.trust(&both).expect("known already");
+        new.trust(&format!("\u{feff}{}", both.replace("-\n-", "--"))).expect("files that were joined");
         assert_eq!(new.jwks()["keys"].as_array().map(Vec::len), Some(2));
         assert_eq!(new.jwks()["keys"][0]["kid"], new.keys.get().verifiers[0].kid, "our own comes first");
         // A known key ID alone does not make a signature valid.

@@ -372,7 +372,7 @@ fn parse_server_url(server: &str, scheme: &Scheme) -> Result<Uri, ConnectError> 
 }
 
 fn parse_certificates(field: &'static str, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, ConnectError> {
-    let found = trust::pem::certificates(pem);
+    let found = crate::identity::read_bundle(field, pem);
     if found.is_empty() {
         return Err(ConnectError::Invalid(field, "no PEM certificate found".to_owned()));
     }

@@ -11,6 +11,11 @@ pub fn parse_bool(text: &str) -> Option<bool> {
     }
 }
 
+/// A boolean in a query, as Kubernetes decodes its options: any value other than `0` or `false` is true.
+pub fn query_flag(value: &str) -> bool {
+    value != "0" && !value.eq_ignore_ascii_case("false")
+}
+
 /// An integer in a flag or in YAML, which Go reads like a literal: `0x10`, `0o20`, `020`, `0b10000` and `1_6` are all 16.
 pub fn parse_integer_literal(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);

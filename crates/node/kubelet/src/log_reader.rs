@@ -47,8 +47,9 @@ impl LogOptions {
     /// Errors: a value is malformed or out of range.
     pub fn parse(query: &str, now: Timestamp) -> anyhow::Result<Self> {
         let mut options = Self::default();
-        for (key, value) in parse_query(query) {
-            let flag = matches!(value.as_str(), "true" | "1" | "");
+        // Of a repeated parameter, the first counts.
+        for (key, value) in parse_query(query).into_iter().rev() {
+            let flag = api_machinery::go_text::query_flag(&value);
             let number = |minimum: u64| match value.parse::<u64>() {
                 Ok(number) if number >= minimum => Ok(number),
                 _ => Err(anyhow!("Invalid value: {value:?}: {key}: must be a number of at least {minimum}")),
@@ -509,6 +510,7 @@ mod tests {
             ),
             ("tailLines=2", "three\n\n"),
             ("tailLines=0", ""),
+            ("tailLines=1&tailLines=2&timestamps=True", "2026-01-01T00:00:03.000000000Z \n"),
             ("tailLines=100", "one\ntwo\nthree\n\n"),
             ("limitBytes=5", "one\nt"),
             ("sinceSeconds=2", "three\n\n"),

@@ -66,7 +66,7 @@ impl Query {
 
     /// The same, telling absent from false.
     pub fn optional_flag(&self, key: &str) -> Option<bool> {
-        self.get(key).map(|value| value != "0" && !value.eq_ignore_ascii_case("false"))
+        self.get(key).map(api_machinery::go_text::query_flag)
     }
 
     /// An integer parameter; empty counts as absent.

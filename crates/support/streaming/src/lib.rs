@@ -12,6 +12,6 @@ pub mod websocket;
 
 pub use error::FrameError;
 pub use remote_command::Streams;
-pub use reset_filter::hide_resets;
+pub use reset_filter::relay_hiding_resets;
 pub use translation::{SPDY, SPDY_PROTOCOL, Translation};
 pub use transport::stream::{Connection, Stream};

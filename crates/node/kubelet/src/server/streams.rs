@@ -199,10 +199,7 @@ async fn start_session(
 
     if let Some(runtime) = runtime {
         let is_spdy = response.headers().get(UPGRADE) == Some(&streaming::SPDY);
-        let runtime: Stream = match forwarded_sandbox {
-            Some(sandbox) if is_spdy => Box::new(streaming::hide_resets(TokioIo::new(runtime), &sandbox)),
-            _ => Box::new(TokioIo::new(runtime)),
-        };
+        let spdy_forward = if is_spdy { forwarded_sandbox } else { None };
 
         let exec_cleanup = release_exec_processes(server.runtime.clone(), stdin_container);
         let idle_timeout = server.stream_idle_timeout;
@@ -211,7 +208,7 @@ async fn start_session(
                 // First, so that it subscribes before the process can exit.
                 biased;
                 () = exec_cleanup => {}
-                () = relay_until_closed(client, runtime, permit, idle_timeout) => {}
+                () = relay_until_closed(client, runtime, spdy_forward, permit, idle_timeout) => {}
             }
         };
         let context = &server.context;
@@ -386,9 +383,12 @@ async fn release_exec_processes(runtime: Arc<dyn Runtime>, container: Option<Str
 }
 
 /// Relays bytes both ways until one side closes, then flushes. An idle stream is closed.
+///
+/// `spdy_forward` is the sandbox of a port-forward over SPDY.
 async fn relay_until_closed(
     client: OnUpgrade,
-    runtime: Stream,
+    runtime: Upgraded,
+    spdy_forward: Option<String>,
     permit: OwnedSemaphorePermit,
     idle_timeout: Option<Duration>,
 ) {
@@ -400,8 +400,15 @@ async fn relay_until_closed(
     };
     let activity = Notify::new();
     let client = Observed { connection: client, activity: &activity };
+    let runtime = TokioIo::new(runtime);
+    let relayed = async {
+        match spdy_forward {
+            Some(sandbox) => streaming::relay_hiding_resets(client, runtime, &sandbox).await,
+            None => relay(client, runtime).await,
+        }
+    };
     tokio::select! {
-        outcome = relay(client, runtime) => if let Err(error) = outcome {
+        outcome = relayed => if let Err(error) = outcome {
             tracing::debug!(%error, "stream closed with an error");
         },
         () = idle::expired(&activity, idle_timeout) => tracing::debug!("closed an idle stream"),

@@ -13,7 +13,7 @@ use crate::walk::{FieldPath, Finding, walk};
 const LENIENT_KINDS: [&str; 2] = ["KubeletConfiguration", "KubeProxyConfiguration"];
 
 /// The fields of those kinds that restrict access or confine pods. The last two are newer than the table.
-const PROTECTIONS: [&str; 20] = [
+const PROTECTIONS: [&str; 21] = [
     "address",
     "authentication",
     "authorization",
@@ -27,6 +27,7 @@ const PROTECTIONS: [&str; 20] = [
     "nodePortAddresses",
     "podPidsLimit",
     "protectKernelDefaults",
+    "registerWithTaints",
     "seccompDefault",
     "tlsCertFile",
     "tlsCipherSuites",

@@ -81,6 +81,9 @@ fn a_misspelled_protection_is_refused_whatever_its_value() {
         error.to_string(),
         "enableDebugingHandlers: unknown field; did you mean enableDebuggingHandlers?"
     );
+
+    let taints = json!({"registerWithTaint": [{"key": "dedicated", "effect": "NoSchedule"}]});
+    config::check("KubeletConfiguration", &taints).expect_err("any pod could run there");
 }
 
 #[test]

@@ -17,7 +17,7 @@ pub(super) fn parse(text: &str) -> Option<Record> {
         return None;
     }
     // Data in parentheses may span lines.
-    let text = text.replace('\n', " ");
+    let text = Vec::from_iter(text.lines().map(without_comment)).join(" ");
     let (words, _) = split_line(&text)?;
     let (owner, mut rest) = words.split_first()?;
 
@@ -34,6 +34,20 @@ pub(super) fn parse(text: &str) -> Option<Record> {
     };
 
     Some(Record { owner: parse_name(owner)?, ttl_seconds, data: parse_data(kind, rest)? })
+}
+
+fn without_comment(line: &str) -> &str {
+    let mut is_quoted = false;
+    let mut letters = line.char_indices();
+    while let Some((index, letter)) = letters.next() {
+        match letter {
+            '\\' => _ = letters.next(),
+            '"' => is_quoted = !is_quoted,
+            ';' if !is_quoted => return &line[..index],
+            _ => {}
+        }
+    }
+    line
 }
 
 /// Whether a word is a type that [`parse`] reads.
@@ -115,4 +129,15 @@ fn parse_seconds(text: &str) -> Option<u32> {
         _ => return None,
     };
     number.parse::<u32>().ok()?.checked_mul(factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_semicolon_starts_a_comment_unless_it_is_quoted() {
+        let record = parse(r#"a. TXT "b;c" ; for mail"#).expect("valid");
+        assert!(matches!(record.data, RecordData::Other(_, data) if data == b"\x03b;c"));
+    }
 }

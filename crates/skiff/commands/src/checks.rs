@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::Parser;
 use data_dir::admin_kubeconfig;
 use data_dir::layout::ADMIN_KUBECONFIG;
@@ -99,6 +99,12 @@ pub async fn validate_server(flags: &ServerFlags) -> Result<()> {
     // The start writes those of its data directory before it reads them.
     for path in flags.components.review_kubeconfigs().filter(|path| !path.starts_with(&flags.node.data_dir)) {
         problems.check(api_client::connect::from_kubeconfig(path).context("--authentication-kubeconfig"));
+    }
+    let own_address = flags.serving.only_address().map(|address| ("--bind-address", address));
+    for (flag, address) in own_address.into_iter().chain(flags.components.bind_addresses()) {
+        if !host::links::can_bind(address) {
+            problems.check::<()>(Err(anyhow!("{flag}: this machine does not have the address {address}")));
+        }
     }
     // A server that has run leaves an unchanged file alone, wherever that is.
     if let Some(path) = &flags.write_kubeconfig

@@ -121,6 +121,8 @@ async fn the_check_before_a_move_refuses_the_files_that_a_start_refuses() {
         (audit(&format!("{directory}/policy/log")), "--audit-log-path"),
         (audit(&directory.to_string()), "--audit-log-path"),
         (format!("--kube-scheduler-arg authentication-kubeconfig={directory}/none"), "/none"),
+        ("--kube-controller-manager-arg bind-address=192.0.2.77".to_owned(), "not have the address"),
+        ("--bind-address 192.0.2.77".to_owned(), "not have the address"),
     ] {
         let error = format!("{:#}", check(&flags).await.0.expect_err(&flags));
         assert!(error.contains(expected), "{flags}: {error}");

@@ -5,6 +5,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -113,6 +114,21 @@ impl ComponentArgs {
     pub fn check_audit_is_complete(&self) -> Result<()> {
         let flags = parse_args::<ApiserverSettings>(&apiserver::options::PROGRAM, &self.kube_apiserver_arg);
         flags.and_then(|flags| flags.audit.check_is_complete()).context("--kube-apiserver-arg")
+    }
+
+    /// The valid addresses that the controllers and the scheduler are told to listen on, each with its flag.
+    pub fn bind_addresses(&self) -> Vec<(&'static str, IpAddr)> {
+        let mut addresses = Vec::new();
+        for (flag, args) in [
+            ("--kube-controller-manager-arg", &self.kube_controller_manager_arg),
+            ("--kube-scheduler-arg", &self.kube_scheduler_arg),
+            ("--kube-cloud-controller-manager-arg", &self.kube_cloud_controller_manager_arg),
+        ] {
+            let last =
+                args.iter().rev().find_map(|arg| arg.trim_start_matches('-').strip_prefix("bind-address="));
+            addresses.extend(last.and_then(|text| Some((flag, text.parse().ok()?))));
+        }
+        addresses
     }
 
     /// The audit log. `None` also if the arguments are invalid, which [`Self::parse`] reports.

@@ -8,6 +8,7 @@ mount -t proc proc /proc
 mount -t sysfs sysfs /sys
 mount -t devtmpfs devtmpfs /dev
 ln -s /proc/self/fd/0 /dev/stdin
+ln -s /proc/self/fd/2 /dev/stderr
 # A root with a parent: what the kernel unpacked has none, and container runtimes cannot leave such a root.
 mount --rbind / /mnt
 cd /mnt

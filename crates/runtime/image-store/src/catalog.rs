@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use host::damage::{Damage, FileError, spare};
 use host::disk_usage::DiskUsage;
+use offload::fs::File;
 use offload::{IoMutex, Mutex};
 use small_code::{CollectBTree, StableSort};
 use tokio::sync::Notify;
@@ -37,6 +38,9 @@ pub struct Catalog {
     writing: IoMutex<()>,
     /// Held while layers are deleted, so that a removal waits for a sweep that took its layers.
     sweeping: IoMutex<()>,
+    /// Held while layers are saved. It stays open, because `syncfs` reports the write errors since its previous call.
+    file_system: IoMutex<File>,
+    failed_syncs: AtomicU64,
 }
 
 #[derive(Default)]
@@ -54,12 +58,24 @@ struct Layer {
     keep_until: Option<Instant>,
     /// When it may be verified again.
     verify_after: Instant,
+    /// Set until its files are synced and it has a record. Only pulls and imports hold such a layer, and a start deletes it.
+    unsaved: Option<FailedSyncs>,
 }
+
+/// How many syncs had failed when the unpacking of a layer began. Any later failure may have been about its files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct FailedSyncs(u64);
 
 impl Layer {
     fn new(record: LayerRecord) -> Self {
         let now = Instant::now();
-        Layer { record, user_count: 0, keep_until: Some(now + RESUME_PERIOD), verify_after: now }
+        Layer {
+            record,
+            user_count: 0,
+            keep_until: Some(now + RESUME_PERIOD),
+            verify_after: now,
+            unsaved: None,
+        }
     }
 }
 
@@ -157,6 +173,8 @@ impl Catalog {
         let paths = records::list_directory(&layout.layers)?;
         let numbers = paths.iter().filter_map(|path| path.file_name()?.to_str()?.parse::<u64>().ok());
         Ok(Catalog {
+            file_system: IoMutex::new(File::open(&layout.layers).at_path(&layout.layers)?),
+            failed_syncs: AtomicU64::new(0),
             layout,
             has_garbage: Notify::new(),
             state: Mutex::new(state),
@@ -227,17 +245,42 @@ impl Catalog {
         })
     }
 
-    /// Records a layer whose directory is complete and synced. The caller has made sure that it is new.
-    pub fn add_layer(self: &Arc<Self>, record: LayerRecord) -> Result<Arc<HeldLayer>> {
-        records::write_record(&self.layout.layer_directory(record.number), &record)?;
-        let mut layer = Layer::new(record);
+    pub fn failed_syncs(&self) -> FailedSyncs {
+        FailedSyncs(self.failed_syncs.load(Ordering::SeqCst))
+    }
+
+    /// Adds a layer whose directory is complete, but not synced. The caller has made sure that it is new.
+    pub fn add_layer(self: &Arc<Self>, record: LayerRecord, began: FailedSyncs) -> Arc<HeldLayer> {
+        let mut layer = Layer { unsaved: Some(began), ..Layer::new(record) };
         let held = self.add_user(&mut layer);
         self.state.lock().layers.insert(held.number, layer);
-        Ok(held)
+        held
+    }
+
+    /// Makes layers durable, and then records them. One `syncfs` serves all, since it also writes other programs' data. An
+    /// `fsync` of each file would not, but would take minutes on an SD card, and cannot reach symlinks and device nodes.
+    pub fn save_layers(&self, layers: &Layers) -> Result<()> {
+        if layers.unsaved().next().is_none() {
+            return Ok(());
+        }
+
+        let file_system = self.file_system.lock();
+        let synced = offload::in_place(|| rustix::fs::syncfs(&*file_system));
+        if synced.is_err() {
+            self.failed_syncs.fetch_add(1, Ordering::SeqCst);
+        }
+
+        let mut saved = synced.at_path(&self.layout.layers);
+        for layer in layers.unsaved() {
+            saved = saved.and(layer.record_synced());
+        }
+        saved
     }
 
     /// Records an image, or adds names to it if it exists.
     pub fn add_image(&self, config: &ImageConfig, layers: &Layers, names: &[Reference]) -> Result<()> {
+        self.save_layers(layers)?;
+
         let _writing = self.writing.lock();
         if let Ok(existing) = self.find_image(config.id.hex()) {
             return self.save_new_names(&existing, names);
@@ -380,12 +423,29 @@ impl HeldLayer {
 
     pub fn add_source(&self, source: String) -> Result<()> {
         let _writing = self.catalog.writing.lock();
-        let record = self.with_layer(|layer| {
+        let (record, is_saved) = self.with_layer(|layer| {
             layer.record.sources.insert(0, source);
             layer.record.sources.truncate(MAX_SOURCES);
-            layer.record.clone()
+            (layer.record.clone(), layer.unsaved.is_none())
         });
-        records::write_record(&self.directory(), &record)
+        if is_saved { records::write_record(&self.directory(), &record) } else { Ok(()) }
+    }
+
+    /// Writes its first record, after a sync. If a sync has failed since it was begun, it is given up.
+    fn record_synced(&self) -> Result<()> {
+        let _writing = self.catalog.writing.lock();
+        let (record, began) = self.with_layer(|layer| (layer.record.clone(), layer.unsaved));
+        if began != Some(self.catalog.failed_syncs()) {
+            self.with_layer(|layer| {
+                layer.record.is_damaged = true;
+                layer.keep_until = None;
+            });
+            return Err(Error::DamagedLayer(self.directory()));
+        }
+
+        records::write_record(&self.directory(), &record)?;
+        self.with_layer(|layer| layer.unsaved = None);
+        Ok(())
     }
 
     /// Compares its files with their checksum, unless that was done lately. A damaged layer takes its images with it.
@@ -456,6 +516,15 @@ pub struct Layers {
 }
 
 impl Layers {
+    fn unsaved(&self) -> impl Iterator<Item = &Arc<HeldLayer>> {
+        self.bottom_up.iter().filter(|held| held.with_layer(|layer| layer.unsaved.is_some()))
+    }
+
+    /// The size of the layers that a restart would lose.
+    pub(crate) fn unsaved_bytes(&self) -> u64 {
+        self.unsaved().map(|held| held.with_layer(|layer| layer.record.bytes)).sum()
+    }
+
     /// What `Store::retain_layers` needs to hold the same layers after a restart.
     pub fn ids(&self) -> Vec<String> {
         self.bottom_up.iter().map(|layer| layer.chain_id.to_string()).collect()

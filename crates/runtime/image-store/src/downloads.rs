@@ -119,14 +119,14 @@ impl Download {
         }
 
         if matches!(result, Err(Error::DigestMismatch { .. } | Error::SizeMismatch { .. })) {
-            self.remove_file()?;
+            host::remove::remove_tree(&self.path).at_path(&self.path)?;
         }
         Ok(verified.insert(result?).clone())
     }
 
-    /// Pulls that share the download can still read it.
-    pub fn remove_file(&self) -> Result<()> {
-        host::remove::remove_tree(&self.path).at_path(&self.path)
+    /// Ends this pull's share. Pulls that still have one can read the file after its removal.
+    pub fn into_path(self) -> PathBuf {
+        self.path
     }
 
     async fn download_and_verify(

@@ -4,7 +4,6 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use offload::fs::File;
 use small_code::spawn_blocking;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -24,6 +23,8 @@ use crate::unpack::unpack_layer;
 
 /// Each takes a thread, and for zstd a window of up to 128 MiB.
 const MAX_CONCURRENT_UNPACKS: usize = 4;
+/// An image's layers are saved together. A pull keeps their blobs until then, so it saves earlier at this size.
+const MAX_UNSAVED_BYTES: u64 = 64 << 20;
 
 pub struct LayerBuilder {
     catalog: Arc<Catalog>,
@@ -73,7 +74,18 @@ impl LayerBuilder {
         Ok(())
     }
 
-    /// Makes the image visible, and returns its ID.
+    /// Saves the layers if enough of them have accumulated. Returns whether it did.
+    pub async fn save_if_large(&self, layers: &Layers) -> Result<bool> {
+        if layers.unsaved_bytes() < MAX_UNSAVED_BYTES {
+            return Ok(false);
+        }
+
+        let (catalog, layers) = (self.catalog.clone(), layers.clone());
+        spawn_blocking(move || catalog.save_layers(&layers)).await??;
+        Ok(true)
+    }
+
+    /// Makes the image durable and visible, and returns its ID.
     pub async fn commit_image(
         &self,
         config: ImageConfig,
@@ -136,18 +148,16 @@ impl LayerJob {
     }
 
     fn create(&mut self, number: u64, directory: &Path) -> Result<Arc<HeldLayer>> {
-        // Opened first: syncfs reports the write errors since then.
-        let file_system = File::open(&self.catalog.layout.layers).at_path(directory)?;
+        let began = self.catalog.failed_syncs();
         let lower_directories = self.lower_layers.directories();
         self.read_verified(&|tar| unpack_layer(tar, directory, &lower_directories))?;
-        offload::in_place(|| rustix::fs::syncfs(file_system)).at_path(directory)?;
 
         let usage = host::disk_usage::taken(directory).at_path(directory)?;
         // An image with a path that is too long to be read back still works.
         let content_checksum = layer_checksum::compute(directory).inspect_err(|error| {
             tracing::warn!(%error, directory = %directory.display(), "failed to read a new layer; it is never verified");
         });
-        self.catalog.add_layer(LayerRecord {
+        let record = LayerRecord {
             chain_id: self.id.chain_id.clone(),
             number,
             bytes: usage.bytes,
@@ -155,7 +165,8 @@ impl LayerJob {
             sources: self.source.iter().cloned().collect(),
             content_checksum: content_checksum.ok(),
             is_damaged: false,
-        })
+        };
+        Ok(self.catalog.add_layer(record, began))
     }
 
     /// Passes the uncompressed blob to `consume`, and then checks its diff ID.

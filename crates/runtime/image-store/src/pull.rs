@@ -1,5 +1,6 @@
 //! Pulls an image: resolves its name, downloads its layers in parallel, and unpacks them in order meanwhile.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use cri::messages::PullProgressResponse;
@@ -12,7 +13,7 @@ use tokio::sync::{Semaphore, mpsc};
 use crate::catalog::{Catalog, HeldLayer, Layers};
 use crate::digest::Digest;
 use crate::downloads::{Download, Downloads};
-use crate::error::{Error, Result};
+use crate::error::{AtPath, Error, Result};
 use crate::file_range::FileRange;
 use crate::layer_builder::LayerBuilder;
 use crate::manifest::{
@@ -54,8 +55,14 @@ pub struct Pull<'a> {
 }
 
 enum FetchedLayer {
-    Present(Arc<HeldLayer>),
+    Present { layer: Arc<HeldLayer>, blob: PathBuf },
     Downloaded { id: LayerId, download: Box<Download>, content: FileRange },
+}
+
+struct Unpacked {
+    layers: Layers,
+    /// The downloads of the layers that may be unsaved. After a restart, those are unpacked from them again.
+    blobs: Vec<PathBuf>,
 }
 
 impl Pull<'_> {
@@ -76,9 +83,11 @@ impl Pull<'_> {
         let config = ImageConfig::parse(config_bytes)?;
         config.check_layer_count(manifest.layers.len())?;
 
-        let layers = self.fetch_and_unpack(&config.layers, manifest.layers).await?;
+        let Unpacked { layers, blobs } = self.fetch_and_unpack(&config.layers, manifest.layers).await?;
         let names = vec![self.image.clone(), self.image.with_digest(digest)];
-        self.builder.commit_image(config, layers, names).await
+        let id = self.builder.commit_image(config, layers, names).await?;
+        remove_blobs(blobs).await?;
+        Ok(id)
     }
 
     /// Finds the image among those of its repository with a HEAD request, which Docker Hub does not count as a pull.
@@ -112,7 +121,7 @@ impl Pull<'_> {
         }
     }
 
-    async fn fetch_and_unpack(&self, ids: &[LayerId], blobs: Vec<Descriptor>) -> Result<Layers> {
+    async fn fetch_and_unpack(&self, ids: &[LayerId], blobs: Vec<Descriptor>) -> Result<Unpacked> {
         let slots = Semaphore::new(MAX_CONCURRENT_DOWNLOADS);
         let mut fetches = FuturesOrdered::new();
         let mut progress = Vec::new();
@@ -136,8 +145,8 @@ impl Pull<'_> {
             }
             Ok::<(), Error>(())
         };
-        let ((), layers) = tokio::try_join!(fetching, self.unpack_in_order(receiver))?;
-        Ok(layers)
+        let ((), unpacked) = tokio::try_join!(fetching, self.unpack_in_order(receiver))?;
+        Ok(unpacked)
     }
 
     async fn fetch_layer(&self, id: &LayerId, download: Download, slots: &Semaphore) -> Result<FetchedLayer> {
@@ -147,26 +156,39 @@ impl Pull<'_> {
             && layer.has_source(&download.source)
         {
             download.check_access(&self.repository).await?;
-            return Ok(FetchedLayer::Present(layer));
+            return Ok(FetchedLayer::Present { layer, blob: download.into_path() });
         }
 
         let content = download.fetch(&self.repository).await?;
         Ok(FetchedLayer::Downloaded { id: id.clone(), download: Box::new(download), content })
     }
 
-    async fn unpack_in_order(&self, mut fetched: mpsc::UnboundedReceiver<FetchedLayer>) -> Result<Layers> {
+    async fn unpack_in_order(&self, mut fetched: mpsc::UnboundedReceiver<FetchedLayer>) -> Result<Unpacked> {
         let mut layers = Layers::default();
+        let mut blobs = Vec::new();
         while let Some(layer) = fetched.recv().await {
             match layer {
-                FetchedLayer::Present(layer) => layers.bottom_up.push(layer),
+                FetchedLayer::Present { layer, blob } => {
+                    layers.bottom_up.push(layer);
+                    blobs.push(blob);
+                }
                 FetchedLayer::Downloaded { id, download, content } => {
                     self.builder
                         .push_layer(&mut layers, &id, Box::new(content), Some(download.source.clone()))
                         .await?;
-                    spawn_blocking(move || download.remove_file()).await??;
+                    blobs.push(download.into_path());
                 }
             }
+
+            if self.builder.save_if_large(&layers).await? {
+                remove_blobs(std::mem::take(&mut blobs)).await?;
+            }
         }
-        Ok(layers)
+        Ok(Unpacked { layers, blobs })
     }
+}
+
+async fn remove_blobs(paths: Vec<PathBuf>) -> Result<()> {
+    spawn_blocking(move || paths.iter().try_for_each(|path| host::remove::remove_tree(path).at_path(path)))
+        .await?
 }

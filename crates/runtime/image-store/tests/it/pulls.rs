@@ -184,6 +184,38 @@ fn parallel_downloads_report_progress_and_resume_after_a_restart() {
     });
 }
 
+/// Each saving syncs the whole file system.
+#[test]
+fn small_layers_are_saved_together_and_no_restart_downloads_them_again() {
+    isolated(async {
+        let image = Image::new(&[tar_file("a", vec![1; 64 << 20]), tar_file("b", "b"), tar_file("c", "c")]);
+        let [first, second, last] = [0, 1, 2].map(|index| digest_of(&image.layers[index]));
+        let second_chain_id = [digest_of(format!("{first} {second}").as_bytes())];
+        let mut has_stalled = false;
+        let requests = serve(5000, move |request| {
+            let response = respond_with(&image, request);
+            let stalls = request.contains(&last) && !std::mem::replace(&mut has_stalled, true);
+            if stalls { response.stalled_before_last(24) } else { response }
+        });
+        let count = async |pattern: &str| shell(&format!("find store -path 'store/{pattern}' | wc -l")).await;
+
+        let store = open_store();
+        let is_unpacked = async || !store.retain_layers(&second_chain_id).ids().is_empty();
+        tokio::select! {
+            result = store.pull("localhost:5000/a", None) => panic!("{result:?}"),
+            () = test_support::wait_until("the second layer is unpacked", is_unpacked) => {}
+        }
+        assert_eq!(count("layers/*.json").await, "1", "only the large layer is saved");
+        assert_eq!(count("downloads/*").await, "2", "the others keep their downloads");
+
+        let store = open_store();
+        let id = store.pull("localhost:5000/a", None).await.unwrap();
+        assert_eq!(requests.count("bytes=1023-"), 1, "the second layer's last byte");
+        assert_eq!(count("downloads/*").await, "0");
+        assert_eq!(in_image(&open_store(), &id, "cat b c").await, "bc");
+    });
+}
+
 #[test]
 fn proxies_are_used_unless_a_host_is_exempt() {
     let environment = [

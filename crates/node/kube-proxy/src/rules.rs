@@ -2,8 +2,9 @@
 //!
 //! The cost per packet is independent of the number of Services. One map leads from a Service address to the chain
 //! `pick-N` for its N backends; that chain picks a random slot, and the map of slot K holds the K-th backend of every
-//! Service that has more than K. Chains are shared, so a Service is only map elements. The exception is session
-//! affinity: such a Service records its clients in one set per backend, and has its own chains that look there first.
+//! Service that has more than K. Chains are shared, so a Service is only map elements. There are two exceptions.
+//! A Service with very many backends has its own chain, which lists them. One with session affinity records its clients in
+//! one set per backend, and has its own chains that look there first.
 //!
 //! Untranslated packets to a Service CIDR are rejected: the Service, port or backend does not exist.
 

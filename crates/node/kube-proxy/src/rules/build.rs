@@ -1,5 +1,5 @@
 //! The nftables objects of one Service port: elements in shared maps, shared chains, and its own chains and sets if it
-//! has session affinity or source ranges.
+//! has session affinity, source ranges or very many backends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -28,6 +28,10 @@ pub(super) const POSTROUTING: &str = "type nat hook postrouting priority 100;";
 pub(super) const INPUT: &str = "type filter hook input priority 0;";
 pub(super) const FORWARD: &str = "type filter hook forward priority 0;";
 pub(super) const FILTER_OUTPUT: &str = "type filter hook output priority 0;";
+
+/// A port with more backends gets a chain of its own. Each slot is a map, and the kernel finds a table's maps by going through all of
+/// them, so slots cost the square of their number. A chain has a map too, which is why not every port gets one.
+const MAX_SLOTS: u16 = 128;
 
 /// The clients of an external frontend whose connections are marked for masquerading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,14 +127,15 @@ pub struct Fragment {
 /// Builds the objects of one port.
 pub fn fragment(name: &PortName, plan: &PortPlan) -> Fragment {
     let mut fragment = Fragment::default();
-    let sticky = plan.affinity.map(|timeout| {
-        let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        SessionAffinity { identity, protocol: name.protocol.name(), timeout, all: &plan.cluster }
-    });
+    let port = Port::new(name, plan);
     for (frontend, access) in &plan.frontends {
-        fragment.add_frontend(name, plan, *frontend, access, sticky.as_ref());
+        fragment.add_frontend(&port, *frontend, access);
     }
     fragment
+}
+
+fn identity_of(name: &PortName) -> String {
+    fingerprint(&format!("{name} {}", name.protocol.name()))
 }
 
 /// An address as part of a chain's or set's name, which cannot contain colons.
@@ -138,15 +143,24 @@ fn address_in_name(address: IpAddr) -> String {
     address.to_string().replace(':', "_")
 }
 
-/// A port with session affinity.
-struct SessionAffinity<'a> {
+/// A port, and the names of its own chains and sets.
+struct Port<'a> {
+    name: &'a PortName,
     identity: String,
-    protocol: &'static str,
-    timeout: Duration,
-    all: &'a [Backend],
+    plan: &'a PortPlan,
 }
 
-impl SessionAffinity<'_> {
+impl<'a> Port<'a> {
+    fn new(name: &'a PortName, plan: &'a PortPlan) -> Self {
+        Self { name, identity: identity_of(name), plan }
+    }
+
+    /// The chain that chooses among `backends`, for all frontends of the port.
+    fn choice_name(&self, prefix: &str, backends: &[Backend]) -> String {
+        let suffix = if backends == self.plan.cluster { "" } else { "-local" };
+        format!("{prefix}-{}{suffix}", self.identity)
+    }
+
     fn set_name(&self, (address, port): &Backend) -> String {
         format!("{AFFINITY_SET_PREFIX}{}-{}-{port}", self.identity, address_in_name(*address))
     }
@@ -157,21 +171,15 @@ impl SessionAffinity<'_> {
 }
 
 impl Fragment {
-    fn add_frontend(
-        &mut self,
-        name: &PortName,
-        plan: &PortPlan,
-        frontend: Frontend,
-        access: &Access,
-        sticky: Option<&SessionAffinity<'_>>,
-    ) {
+    fn add_frontend(&mut self, port: &Port<'_>, frontend: Frontend, access: &Access) {
+        let Port { name, plan, .. } = *port;
         let FrontendMaps { key, internal, external } = FrontendMaps::of(frontend);
         if access.frontend_type == FrontendType::ClusterIp {
             match plan.backends(access) {
                 // Only other nodes have backends: drop instead of rejecting, since the Service is still available.
                 [] if !plan.cluster.is_empty() => self.set_verdict(internal, key, Value::Drop),
                 [] => {}
-                backends => self.route_to_backends(internal, key, backends, None, sticky),
+                backends => self.route_to_backends(port, internal, key, backends, None),
             }
             return;
         }
@@ -187,11 +195,11 @@ impl Fragment {
             return;
         }
 
-        self.route_to_backends(internal, key, &plan.cluster, Some(Marking::of(access)), sticky);
+        self.route_to_backends(port, internal, key, &plan.cluster, Some(Marking::of(access)));
         if access.local_only {
             match plan.local.as_slice() {
                 [] => self.set_verdict(external, key, Value::Drop),
-                local => self.route_to_backends(external, key, local, None, sticky),
+                local => self.route_to_backends(port, external, key, local, None),
             }
         }
     }
@@ -203,16 +211,21 @@ impl Fragment {
     /// Directs a frontend to one of `backends`.
     fn route_to_backends(
         &mut self,
+        port: &Port<'_>,
         group: MapGroup,
         key: Key,
         backends: &[Backend],
         marking: Option<Marking>,
-        sticky: Option<&SessionAffinity<'_>>,
     ) {
         self.add_hairpins(backends);
-        let chain = match sticky {
-            Some(sticky) => self.add_affinity_chain(sticky, backends, marking),
-            None => self.add_random_chain(group, key, backends, marking),
+        let chain = if let Some(timeout) = port.plan.affinity {
+            let chain = self.add_affinity_chain(port, timeout, backends);
+            self.add_marking(chain, marking)
+        } else if backends.len() > usize::from(MAX_SLOTS) {
+            let chain = self.add_listing_chain(port, backends);
+            self.add_marking(chain, marking)
+        } else {
+            self.add_slots(group, key, backends, marking)
         };
         self.set_verdict(group, key, Value::Goto(chain.into()));
     }
@@ -225,15 +238,14 @@ impl Fragment {
     }
 
     /// A chain that picks one of `backends` from the slot maps.
-    fn add_random_chain(
+    fn add_slots(
         &mut self,
         group: MapGroup,
         key: Key,
         backends: &[Backend],
         marking: Option<Marking>,
     ) -> String {
-        // A Service has at most a few thousand endpoints; the rest of an absurd number gets no connections.
-        let count = u16::try_from(backends.len()).unwrap_or(u16::MAX);
+        let count = u16::try_from(backends.len()).expect("at most MAX_SLOTS");
         for (slot, (address, port)) in (0..count).zip(backends) {
             let map = MapName::Slot(group, slot);
             self.shared.extend([SharedObject::Map(map), SharedObject::Slot(group, slot)]);
@@ -247,23 +259,40 @@ impl Fragment {
         marking.chain_name(&name)
     }
 
+    /// A chain whose one rule lists all `backends`.
+    fn add_listing_chain(&mut self, port: &Port<'_>, backends: &[Backend]) -> String {
+        let name = port.choice_name("spread", backends);
+        if self.chains.contains_key(&name) {
+            return name;
+        }
+
+        let entry = |(slot, (address, port)): (usize, &Backend)| format!("{slot} : {address} . {port}");
+        let entries: Vec<String> = backends.iter().enumerate().map(entry).collect();
+        let rule = format!(
+            "meta l4proto {} dnat {} addr . port to numgen random mod {} map {{ {} }}",
+            port.name.protocol.name(),
+            IpFamily::of(backends[0].0).nft(),
+            entries.len(),
+            entries.join(", ")
+        );
+        self.chains.insert(name.clone(), Chain::plain([rule]));
+        name
+    }
+
     /// A chain that sends a client to its previous backend, or picks one. Affinity is shared by all frontends of the
     /// port.
-    fn add_affinity_chain(
-        &mut self,
-        sticky: &SessionAffinity<'_>,
-        backends: &[Backend],
-        marking: Option<Marking>,
-    ) -> String {
-        let SessionAffinity { identity, protocol, timeout, all } = sticky;
-        let suffix = if backends == *all { "" } else { "-local" };
-        let name = format!("sticky-{identity}{suffix}");
+    fn add_affinity_chain(&mut self, port: &Port<'_>, timeout: Duration, backends: &[Backend]) -> String {
+        let name = port.choice_name("sticky", backends);
+        if self.chains.contains_key(&name) {
+            return name;
+        }
 
+        let protocol = port.name.protocol.name();
         let mut rules = Vec::new();
         let mut slots = Vec::new();
         for (slot, backend) in backends.iter().enumerate() {
-            let set = sticky.set_name(backend);
-            let chain = sticky.chain_name(backend);
+            let set = port.set_name(backend);
+            let chain = port.chain_name(backend);
             let target = SocketAddr::from(*backend);
             let family = IpFamily::of(target.ip());
             let ip = family.nft();
@@ -278,7 +307,11 @@ impl Fragment {
 
         rules.push(random_pick_rule(&slots));
         self.chains.insert(name.clone(), Chain::plain(rules));
+        name
+    }
 
+    /// The chain that marks a connection, if that is needed, and continues in the port's chain `name`.
+    fn add_marking(&mut self, name: String, marking: Option<Marking>) -> String {
         let Some(marking) = marking else { return name };
         let (marking_name, chain) = marking.chain_before(&name);
         self.chains.insert(marking_name.clone(), chain);
@@ -294,8 +327,7 @@ impl Fragment {
         };
 
         let key = FrontendMaps::of(frontend).key;
-        let identity = fingerprint(&format!("{name} {}", name.protocol.name()));
-        let chain = format!("sources-{identity}-{suffix}");
+        let chain = format!("sources-{}-{suffix}", identity_of(name));
         let ip = first.family().nft();
         let allowed = access.sources.iter().map(|network| format!("{ip} saddr {network} return"));
         self.chains.insert(chain.clone(), Chain::plain(allowed.chain(["drop".to_owned()])));

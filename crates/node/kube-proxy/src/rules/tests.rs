@@ -64,6 +64,18 @@ fn an_endpoint_that_is_replaced_changes_elements_alone() {
     assert_eq!(transaction.deleted.len(), 3, "{transaction:?}");
 }
 
+/// The kernel's cost of a table grows with the square of the number of its maps.
+#[test]
+fn more_backends_of_a_large_service_add_no_maps_or_chains() {
+    let objects = |count: u8| {
+        let pods = Vec::from_iter(1..=count);
+        let plan = Plan { ports: [(name("a"), port(9, &pods, &pods[1..], false))].into(), ..Plan::default() };
+        let ruleset = build(&plan, &ranges());
+        (ruleset.maps.len(), ruleset.chains.len())
+    };
+    assert_eq!(objects(130), objects(250));
+}
+
 #[test]
 fn steps_lead_to_the_same_rules_as_a_fresh_start() {
     let steps = [

@@ -60,6 +60,22 @@ async fn connections_spread_over_all_backends_and_node_ports_lead_to_them_too(mu
     let web = service(9, 3);
     let node_port = crate::port(Frontend::NodePort(Protocol::Tcp, 30080), web.cluster.clone());
     world.apply(&plan([web, node_port])).await;
+    assert_spread().await;
+}
+
+#[test]
+fn a_service_with_very_many_backends_spreads_connections_too() {
+    isolated_in(ProxyMode::Nftables, async |mut world| {
+        backends(3).await;
+        // More entries than fit one netlink message.
+        let many: Vec<_> = service(9, 3).cluster.into_iter().cycle().take(3000).collect();
+        let node_port = crate::port(Frontend::NodePort(Protocol::Tcp, 30080), many.clone());
+        world.apply(&plan([PortPlan { cluster: many, ..service(9, 3) }, node_port])).await;
+        assert_spread().await;
+    });
+}
+
+async fn assert_spread() {
     for address in [at(9), (Ipv4Addr::new(10, 42, 0, 1), 30080).into()] {
         let mut seen = BTreeSet::new();
         for _ in 0..60 {
@@ -90,7 +106,7 @@ fn sticky(last: u8, count: u8) -> PortPlan {
 #[test]
 fn a_change_is_a_difference_and_leads_to_the_same_rules_as_a_fresh_start() {
     isolated_in(ProxyMode::Nftables, async |mut world| {
-        let steps: [&[PortPlan]; 8] = [
+        let steps: [&[PortPlan]; 11] = [
             &[service(9, 3)],
             &[service(9, 3), service(8, 5)],
             &[service(9, 2), service(8, 5)],
@@ -99,6 +115,9 @@ fn a_change_is_a_difference_and_leads_to_the_same_rules_as_a_fresh_start() {
             &[service(9, 3)],
             &[],
             &[service(9, 3), service(7, 3), service(6, 250)],
+            &[service(9, 129), service(6, 249)],
+            &[service(9, 128), sticky(6, 130)],
+            &[service(6, 130)],
         ];
         for (number, step) in steps.into_iter().enumerate() {
             let plan = plan(step.to_vec());

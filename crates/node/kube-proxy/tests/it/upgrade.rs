@@ -24,7 +24,7 @@ fn released_plan() -> Plan {
     Plan { ports: planned.ports, ..Plan::default() }
 }
 
-async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
+async fn upgrade_under_traffic(mut world: World, load_released_rules: Command, plan: Plan) {
     let site = site().await;
     serve(&site.pods[0], 1).await;
     LinuxRunner.run(&load_released_rules).await.unwrap();
@@ -36,7 +36,7 @@ async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
     connect().await;
     let upgrade = async {
         world.mode.install_base_rules().await.unwrap();
-        world.apply(&released_plan()).await;
+        world.apply(&plan).await;
         is_upgraded.set(true);
     };
     let traffic = async {
@@ -47,7 +47,7 @@ async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
     tokio::join!(upgrade, traffic);
     connect().await;
     if world.kind == ProxyMode::Nftables {
-        assert!(crate::packets::holds(&world, &released_plan()).await.is_empty());
+        assert!(crate::packets::holds(&world, &plan).await.is_empty());
     }
 }
 
@@ -55,7 +55,21 @@ async fn upgrade_under_traffic(mut world: World, load_released_rules: Command) {
 fn nftables() {
     let fixture = include_str!("../fixtures/rules-0.5.0.nft");
     isolated_in(ProxyMode::Nftables, async |world| {
-        upgrade_under_traffic(world, Command::new("nft").args(["-f", "-"]).stdin(fixture)).await
+        upgrade_under_traffic(world, Command::new("nft").args(["-f", "-"]).stdin(fixture), released_plan())
+            .await
+    });
+}
+
+/// The previous release had slots for every Service.
+#[test]
+fn nftables_from_slots_to_a_chain_that_lists_the_backends() {
+    let fixture = include_str!("../fixtures/rules-0.5.0.nft");
+    let mut plan = released_plan();
+    for port in plan.ports.values_mut() {
+        port.cluster = port.cluster.repeat(200);
+    }
+    isolated_in(ProxyMode::Nftables, async |world| {
+        upgrade_under_traffic(world, Command::new("nft").args(["-f", "-"]).stdin(fixture), plan.clone()).await
     });
 }
 
@@ -63,7 +77,7 @@ fn nftables() {
 fn iptables() {
     let fixture = include_str!("../fixtures/rules-0.5.0.iptables");
     isolated_in(ProxyMode::Iptables, async |world| {
-        upgrade_under_traffic(world, Command::new("iptables-restore").stdin(fixture)).await;
+        upgrade_under_traffic(world, Command::new("iptables-restore").stdin(fixture), released_plan()).await;
         // A restart with another node port changes no chain's name or length.
         let mut moved = released_plan();
         for port in moved.ports.values_mut() {

@@ -18,6 +18,9 @@ pub struct Retention {
     pub max_events: usize,
     /// The most memory for the keys and values in the history.
     pub max_bytes: u64,
+    /// The WAL keeps this much for the history after a restart, or the size of the snapshot if that is more. `max_bytes` does
+    /// not bound it: a small change of a large value takes little memory, but its whole size in the WAL.
+    pub wal_bytes: u64,
 }
 
 impl Default for Retention {
@@ -28,6 +31,7 @@ impl Default for Retention {
             min_events: 8192,
             max_events: 100_000,
             max_bytes: 64 << 20,
+            wal_bytes: 16 << 20,
         }
     }
 }
@@ -40,6 +44,7 @@ impl Retention {
             min_events: usize::MAX,
             max_events: usize::MAX,
             max_bytes: u64::MAX,
+            wal_bytes: u64::MAX,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots: the whole state at the compacted revision, so that older WAL segments can be deleted.
+//! Snapshots: the whole state at one revision, so that older WAL segments can be deleted.
 //!
 //! Durability never waits for a snapshot. Values are encrypted again with the first key, so a snapshot also completes a
 //! key rotation.

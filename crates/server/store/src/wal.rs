@@ -232,6 +232,20 @@ impl Wal {
         self.closed.iter().take(self.count_obsolete(revision)).map(|segment| segment.bytes).sum()
     }
 
+    /// The newest revision that ends a segment and has at least `bytes` of the WAL after it.
+    pub(crate) fn revision_followed_by(&self, bytes: u64) -> Option<Revision> {
+        let mut following = self.active.end;
+        let mut next = self.active.first;
+        for segment in self.closed.iter().rev() {
+            if following >= bytes {
+                return Some(next - 1);
+            }
+            following += segment.bytes;
+            next = segment.first;
+        }
+        None
+    }
+
     /// Removes the segments that hold nothing newer than a durable snapshot, and the older snapshot.
     pub(crate) fn reclaim(
         &mut self,

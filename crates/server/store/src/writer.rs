@@ -290,12 +290,15 @@ impl Writer {
         let compacted = index.compacted();
         drop(index);
 
-        if self.running_snapshot.is_none() && self.stopped.is_none() && self.snapshot_is_due(compacted) {
-            self.begin_snapshot(compacted);
+        // A snapshot beyond the compacted revision shortens only the history after a restart.
+        let kept_bytes = retention.wal_bytes.max(self.last_snapshot_bytes);
+        let revision = self.wal.revision_followed_by(kept_bytes).map_or(compacted, |end| end.max(compacted));
+        if self.running_snapshot.is_none() && self.stopped.is_none() && self.snapshot_is_due(revision) {
+            self.begin_snapshot(revision);
         }
     }
 
-    fn snapshot_is_due(&self, compacted: Revision) -> bool {
+    fn snapshot_is_due(&self, revision: Revision) -> bool {
         // A snapshot should free at least as much as it writes, or a large store would do little else.
         let threshold = self
             .options
@@ -303,8 +306,8 @@ impl Writer {
             .max(self.last_snapshot_bytes)
             .max(self.snapshot_retry_bytes)
             .max(1);
-        self.last_snapshot.is_none_or(|last| last < compacted)
-            && self.wal.reclaimable_bytes(compacted) >= threshold
+        self.last_snapshot.is_none_or(|last| last < revision)
+            && self.wal.reclaimable_bytes(revision) >= threshold
     }
 
     fn begin_snapshot(&mut self, revision: Revision) {

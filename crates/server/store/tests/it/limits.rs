@@ -4,7 +4,9 @@ use std::sync::Arc;
 
 use store::quota::QuotaStore;
 use store::simdisk::SimDisk;
-use store::{Compare, Counting, EmbeddedStore, Limits, Options, Outcome, Space, Store, StoreError, Txn};
+use store::{
+    Compare, Counting, EmbeddedStore, Limits, ListOptions, Options, Outcome, Space, Store, StoreError, Txn,
+};
 
 use crate::support::{all, open, put, run};
 
@@ -218,6 +220,35 @@ fn a_store_above_its_quota_opens_and_shrinks() {
             delete(&store, number).await;
         }
         put(&store, "/new", "x").await.expect("below the quota");
+    });
+}
+
+/// Its versions are small deltas in memory, so no limit on the history's memory is reached.
+#[test]
+fn updates_of_a_large_object_leave_a_bounded_wal_on_a_large_disk() {
+    run(async {
+        let disk = SimDisk::new(1);
+        let store = open(&disk, Options::simulated(1)).expect("opened");
+        let common: Vec<u8> = (0..5).flat_map(|seed| noise(seed, "")).collect();
+        let mut revisions = Vec::new();
+        for update in 0..800 {
+            let value = [common.as_slice(), update.to_string().as_bytes()].concat();
+            revisions.push(put(&store, &key(0), value).await.expect("written"));
+            assert!(disk.used() < 34 * MIB, "{} bytes after {update} updates", disk.used());
+        }
+
+        let list_at = async |store: &EmbeddedStore, update: usize| {
+            let options = ListOptions { at: Some(revisions[update]), ..ListOptions::default() };
+            store.list("", options).await.map(|listed| listed.items)
+        };
+        list_at(&store, 0).await.expect("the history in memory is whole");
+        let (recent, latest) = (list_at(&store, 650).await.expect("listed"), all(&store).await);
+        drop(store);
+
+        let store = open(&disk, Options::simulated(2)).expect("opened");
+        assert_eq!(all(&store).await, latest);
+        assert_eq!(list_at(&store, 650).await.expect("the last 16 MiB outlive a restart"), recent);
+        assert!(matches!(list_at(&store, 0).await, Err(StoreError::Compacted { .. })));
     });
 }
 

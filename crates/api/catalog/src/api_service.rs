@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{
+    GroupVersion, column, columns_reading, computed, keep_spec_and_metadata, texts, with_status,
+};
 use crate::fill::{Fill, fill, set_condition_times_to_creation, text};
 
 /// The status of an APIService that this server serves itself.
@@ -38,11 +40,14 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     vec![Resource {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
-        columns: columns(&[
-            column("Service", "string", computed(service_cell)),
-            column("Available", "string", computed(available_cell)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.service", "status.conditions"],
+            &[
+                column("Service", "string", computed(service_cell)),
+                column("Available", "string", computed(available_cell)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: |api_service| {
                 if let Some(service) = api_service.pointer_mut("/spec/service") {

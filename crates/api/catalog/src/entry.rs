@@ -113,8 +113,9 @@ pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {
     Cell::Fn(cell)
 }
 
-/// The same columns, whose computed cells read no fields but these.
-pub(crate) fn reading_only_fields(fields: &'static [&'static str], mut columns: Vec<Column>) -> Vec<Column> {
+/// Like [`columns`], with computed cells. They read no fields but these, so that the rest need not be decoded.
+pub(crate) fn columns_reading(fields: &'static [&'static str], rest: &[Column]) -> Vec<Column> {
+    let mut columns = columns(rest);
     for column in &mut columns {
         if let Cell::Fn(compute) = column.cell {
             column.cell = Cell::Reading(fields, compute);

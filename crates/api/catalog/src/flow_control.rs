@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, with_status};
+use crate::entry::{GroupVersion, column, columns_reading, computed, keep_spec_and_metadata, with_status};
 use crate::fill::{Fill, at, fill, object_at};
 use crate::print::NONE;
 
@@ -36,21 +36,24 @@ fn flow_schema_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[
-            column("PriorityLevel", "string", Cell::Path(".spec.priorityLevelConfiguration.name".into())),
-            column(
-                "MatchingPrecedence",
-                "string",
-                computed(|schema, _| cell_at(schema, &["spec", "matchingPrecedence"])),
-            ),
-            column(
-                "DistinguisherMethod",
-                "string",
-                computed(|schema, _| cell_at(schema, &["spec", "distinguisherMethod", "type"])),
-            ),
-            column("Age", "string", Cell::Age),
-            column("MissingPL", "string", computed(|schema, _| dangling_cell(schema))),
-        ]),
+        columns: columns_reading(
+            &["spec.distinguisherMethod", "spec.matchingPrecedence", "status"],
+            &[
+                column("PriorityLevel", "string", Cell::Path(".spec.priorityLevelConfiguration.name".into())),
+                column(
+                    "MatchingPrecedence",
+                    "string",
+                    computed(|schema, _| cell_at(schema, &["spec", "matchingPrecedence"])),
+                ),
+                column(
+                    "DistinguisherMethod",
+                    "string",
+                    computed(|schema, _| cell_at(schema, &["spec", "distinguisherMethod", "type"])),
+                ),
+                column("Age", "string", Cell::Age),
+                column("MissingPL", "string", computed(|schema, _| dangling_cell(schema))),
+            ],
+        ),
         rules: Rules {
             default: |schema| {
                 if let Some(spec) = object_at(schema, &["spec"]) {
@@ -70,18 +73,21 @@ fn priority_level_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[
-            column("Type", "string", Cell::Path(".spec.type".into())),
-            column("NominalConcurrencyShares", "string", computed(|level, _| shares_cell(level))),
-            column("Queues", "string", computed(|level, _| queuing_cell(level, "queues"))),
-            column("HandSize", "string", computed(|level, _| queuing_cell(level, "handSize"))),
-            column(
-                "QueueLengthLimit",
-                "string",
-                computed(|level, _| queuing_cell(level, "queueLengthLimit")),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec"],
+            &[
+                column("Type", "string", Cell::Path(".spec.type".into())),
+                column("NominalConcurrencyShares", "string", computed(|level, _| shares_cell(level))),
+                column("Queues", "string", computed(|level, _| queuing_cell(level, "queues"))),
+                column("HandSize", "string", computed(|level, _| queuing_cell(level, "handSize"))),
+                column(
+                    "QueueLengthLimit",
+                    "string",
+                    computed(|level, _| queuing_cell(level, "queueLengthLimit")),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: level_defaults,
             validate: validate_priority_level,

@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::core::{event, validate_endpoint_ip};
-use crate::entry::{GroupVersion, column, columns, computed, selectable, texts, with_status};
+use crate::entry::{
+    GroupVersion, column, columns, columns_reading, computed, selectable, texts, with_status,
+};
 use crate::fill::{Fill, each_mut, fill, get, object_at, set, set_if_absent, text};
 use crate::print::{integer_or_zero, truncated_list};
 
@@ -177,24 +179,29 @@ pub(crate) fn policy(arena: &Arc<Arena>) -> Vec<Resource> {
         short_names: texts(&["pdb"]),
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[
-            column(
-                "Min Available",
-                "string",
-                computed(|budget, _| or_not_set(&budget["spec"]["minAvailable"])),
-            ),
-            column(
-                "Max Unavailable",
-                "string",
-                computed(|budget, _| or_not_set(&budget["spec"]["maxUnavailable"])),
-            ),
-            column(
-                "Allowed Disruptions",
-                "integer",
-                computed(|budget, _| Value::from(integer_or_zero(&budget["status"]["disruptionsAllowed"]))),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec", "status.disruptionsAllowed"],
+            &[
+                column(
+                    "Min Available",
+                    "string",
+                    computed(|budget, _| or_not_set(&budget["spec"]["minAvailable"])),
+                ),
+                column(
+                    "Max Unavailable",
+                    "string",
+                    computed(|budget, _| or_not_set(&budget["spec"]["maxUnavailable"])),
+                ),
+                column(
+                    "Allowed Disruptions",
+                    "integer",
+                    computed(|budget, _| {
+                        Value::from(integer_or_zero(&budget["status"]["disruptionsAllowed"]))
+                    }),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             // Clients require these fields.
             prepare_create: |budget| {
@@ -258,16 +265,19 @@ pub(crate) fn scheduling(arena: &Arc<Arena>) -> Vec<Resource> {
     };
     vec![Resource {
         short_names: texts(&["pc"]),
-        columns: columns(&[
-            column("Value", "integer", Cell::Path(".value".into())),
-            column(
-                "Global-Default",
-                "boolean",
-                computed(|class, _| Value::from(class["globalDefault"] == true)),
-            ),
-            column("Age", "string", Cell::Age),
-            column("PreemptionPolicy", "string", Cell::Path(".preemptionPolicy".into())),
-        ]),
+        columns: columns_reading(
+            &["globalDefault"],
+            &[
+                column("Value", "integer", Cell::Path(".value".into())),
+                column(
+                    "Global-Default",
+                    "boolean",
+                    computed(|class, _| Value::from(class["globalDefault"] == true)),
+                ),
+                column("Age", "string", Cell::Age),
+                column("PreemptionPolicy", "string", Cell::Path(".preemptionPolicy".into())),
+            ],
+        ),
         rules: Rules {
             default: |class| fill(class, &[("preemptionPolicy", Fill::TextIfAbsent("PreemptLowerPriority"))]),
             // The generation never advances.
@@ -333,14 +343,17 @@ pub(crate) fn coordination(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.coordination.v1";
     let group_version = GroupVersion { arena, group: "coordination.k8s.io", version: "v1", package };
     vec![Resource {
-        columns: columns(&[
-            column(
-                "Holder",
-                "string",
-                computed(|lease, _| Value::from(text(&lease["spec"], "holderIdentity"))),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.holderIdentity"],
+            &[
+                column(
+                    "Holder",
+                    "string",
+                    computed(|lease, _| Value::from(text(&lease["spec"], "holderIdentity"))),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: validate_lease,
             allow_create_on_update: true,
@@ -426,12 +439,15 @@ pub(crate) fn discovery(arena: &Arc<Arena>) -> Vec<Resource> {
     vec![Resource {
         has_generation: true,
         selectable: selectable(&[]),
-        columns: columns(&[
-            column("AddressType", "string", Cell::Path(".addressType".into())),
-            column("Ports", "string", computed(slice_ports_cell)),
-            column("Endpoints", "string", computed(slice_endpoints_cell)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["endpoints.addresses", "ports"],
+            &[
+                column("AddressType", "string", Cell::Path(".addressType".into())),
+                column("Ports", "string", computed(slice_ports_cell)),
+                column("Endpoints", "string", computed(slice_endpoints_cell)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: slice_defaults,
             prepare_create: |slice| {

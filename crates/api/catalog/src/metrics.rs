@@ -10,7 +10,7 @@ use api_machinery::schema::Arena;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, column, columns, computed};
+use crate::entry::{GroupVersion, column, columns_reading, computed};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.metrics.pkg.apis.metrics.v1beta1";
@@ -25,11 +25,14 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 }
 
 fn table() -> Vec<Column> {
-    columns(&[
-        column("CPU", "string", computed(|object, _| usage_cell(object, "cpu"))),
-        column("Memory", "string", computed(|object, _| usage_cell(object, "memory"))),
-        column("Window", "string", Cell::Path(".window".into())),
-    ])
+    columns_reading(
+        &["containers.usage", "usage"],
+        &[
+            column("CPU", "string", computed(|object, _| usage_cell(object, "cpu"))),
+            column("Memory", "string", computed(|object, _| usage_cell(object, "memory"))),
+            column("Window", "string", Cell::Path(".window".into())),
+        ],
+    )
 }
 
 /// The usage of a node, or the sum over a pod's containers.

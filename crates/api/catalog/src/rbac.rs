@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, column, columns, computed, wide_column};
+use crate::entry::{GroupVersion, column, columns, columns_reading, computed, wide_column};
 use crate::fill::{Fill, each_mut, fill, text};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -61,17 +61,20 @@ fn rbac_name(name: &str, _is_prefix: bool) -> Vec<String> {
 }
 
 fn binding_table() -> Vec<Column> {
-    columns(&[
-        column("Role", "string", computed(role_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column("Users", "string", computed(|binding, _| subjects_cell(binding, "User"))),
-        wide_column("Groups", "string", computed(|binding, _| subjects_cell(binding, "Group"))),
-        wide_column(
-            "ServiceAccounts",
-            "string",
-            computed(|binding, _| subjects_cell(binding, "ServiceAccount")),
-        ),
-    ])
+    columns_reading(
+        &["roleRef", "subjects"],
+        &[
+            column("Role", "string", computed(role_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column("Users", "string", computed(|binding, _| subjects_cell(binding, "User"))),
+            wide_column("Groups", "string", computed(|binding, _| subjects_cell(binding, "Group"))),
+            wide_column(
+                "ServiceAccounts",
+                "string",
+                computed(|binding, _| subjects_cell(binding, "ServiceAccount")),
+            ),
+        ],
+    )
 }
 
 fn role_cell(binding: &Value, _: Timestamp) -> Value {

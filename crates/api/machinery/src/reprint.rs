@@ -23,7 +23,7 @@ pub fn write(json: &[u8], out: &mut Vec<u8>) -> Option<()> {
 }
 
 /// Advances past a value, and returns it as `Value::to_string` gives it.
-pub(crate) fn read<'a>(cursor: &mut Cursor<'a>) -> Option<Cow<'a, [u8]>> {
+fn read<'a>(cursor: &mut Cursor<'a>) -> Option<Cow<'a, [u8]>> {
     let mut unsorted = Vec::new();
     let Some(json) = cursor.skip_measured(|rest| printed_end(rest, 0, 0, &mut unsorted)) else {
         let mut printed = Vec::new();

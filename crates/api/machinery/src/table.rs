@@ -39,9 +39,10 @@ pub enum Cell {
     Path(Cow<'static, str>),
     /// The age of the object.
     Age,
-    /// Anything else, computed from the object without its `managedFields`.
+    /// Anything else, computed from the whole object.
     Fn(fn(&Value, Timestamp) -> Value),
-    /// The same from only these fields, such as `spec.containers.name`, so that the rest need not be decoded.
+    /// The same from only these fields, such as `spec.containers.name`, so that the rest need not be decoded. `data.*` is the
+    /// keys of a map.
     Reading(&'static [&'static str], fn(&Value, Timestamp) -> Value),
 }
 
@@ -119,8 +120,22 @@ pub fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
     match &column.cell {
         Cell::Age => age(object, now).into(),
         Cell::Fn(compute) | Cell::Reading(_, compute) => compute(object, now),
-        Cell::Path(path) => format_cell(&evaluate_json_path(object, path), &column.kind, now),
+        Cell::Path(path) => match plain_field(object, path) {
+            Some(found) => format_cell(&[found], &column.kind, now),
+            None => format_cell(&evaluate_json_path(object, path), &column.kind, now),
+        },
     }
+}
+
+/// The value at a path of only field names, as most are, if it is set.
+fn plain_field<'a>(object: &'a Value, path: &str) -> Option<&'a Value> {
+    let names = path.strip_prefix('.')?;
+    if !names.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'.') {
+        return None;
+    }
+
+    let step = |value: &'a Value, name: &str| if name.is_empty() { None } else { value.get(name) };
+    names.split('.').try_fold(object, step).filter(|found| !found.is_null())
 }
 
 /// Formats a value for the column's type.

@@ -14,17 +14,22 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{
+    GroupVersion, column, columns_reading, computed, keep_spec_and_metadata, texts, with_status,
+};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
     let package = "io.k8s.api.admissionregistration.v1";
     let group_version = GroupVersion { arena, group: GROUP, version: "v1", package };
-    let webhook_columns = columns(&[
-        column("Webhooks", "integer", computed(|object, _: Timestamp| length_cell(&object["webhooks"]))),
-        column("Age", "string", Cell::Age),
-    ]);
+    let webhook_columns = columns_reading(
+        &["webhooks.name"],
+        &[
+            column("Webhooks", "integer", computed(|object, _: Timestamp| length_cell(&object["webhooks"]))),
+            column("Age", "string", Cell::Age),
+        ],
+    );
 
     let mutating = Rules {
         default: webhook::default_mutating,
@@ -137,11 +142,14 @@ fn policy_resource(
 }
 
 fn policy_columns(count_heading: &'static str, count: Cell) -> Vec<Column> {
-    columns(&[
-        column(count_heading, "integer", count),
-        column("ParamKind", "string", computed(|policy, _| policy::param_kind_cell(policy))),
-        column("Age", "string", Cell::Age),
-    ])
+    columns_reading(
+        &["spec"],
+        &[
+            column(count_heading, "integer", count),
+            column("ParamKind", "string", computed(|policy, _| policy::param_kind_cell(policy))),
+            column("Age", "string", Cell::Age),
+        ],
+    )
 }
 
 fn binding_resource(
@@ -151,11 +159,14 @@ fn binding_resource(
     validate: fn(&Value, &mut Errors),
 ) -> Resource {
     let rules = Rules { default: policy::default_binding, validate, ..Rules::default() };
-    let columns = columns(&[
-        column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
-        column("ParamRef", "string", computed(|binding, _| policy::param_ref_cell(binding))),
-        column("Age", "string", Cell::Age),
-    ]);
+    let columns = columns_reading(
+        &["spec.paramRef"],
+        &[
+            column("PolicyName", "string", Cell::Path(".spec.policyName".into())),
+            column("ParamRef", "string", computed(|binding, _| policy::param_ref_cell(binding))),
+            column("Age", "string", Cell::Age),
+        ],
+    );
     Resource { columns, ..admission_resource(group_version, kind, plural, rules) }
 }
 

@@ -6,16 +6,19 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed};
+use crate::entry::{column, columns_reading, computed};
 use crate::fill::text;
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Controller", "string", computed(|revision, _| controller_cell(revision))),
-        column("Revision", "string", Cell::Path(".revision".into())),
-        column("Age", "string", Cell::Age),
-    ])
+    columns_reading(
+        &["metadata.ownerReferences"],
+        &[
+            column("Controller", "string", computed(|revision, _| controller_cell(revision))),
+            column("Revision", "string", Cell::Path(".revision".into())),
+            column("Age", "string", Cell::Age),
+        ],
+    )
 }
 
 fn controller_cell(revision: &Value) -> Value {

@@ -8,51 +8,60 @@ use serde_json::{Value, json};
 use super::StatusCounters;
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, fill, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, integer_or_zero, labels, selector};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column(
-            "Desired",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["desiredNumberScheduled"]))),
-        ),
-        column(
-            "Current",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["currentNumberScheduled"]))),
-        ),
-        column(
-            "Ready",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberReady"]))),
-        ),
-        column(
-            "Up-to-date",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["updatedNumberScheduled"]))),
-        ),
-        column(
-            "Available",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberAvailable"]))),
-        ),
-        column(
-            "Node Selector",
-            "string",
-            computed(|set, _| labels(&set["spec"]["template"]["spec"]["nodeSelector"])),
-        ),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Containers",
-            "string",
-            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
-        ),
-        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
-        wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
-    ])
+    columns_reading(
+        &[
+            "spec.selector",
+            "spec.template.spec.containers.image",
+            "spec.template.spec.containers.name",
+            "spec.template.spec.nodeSelector",
+            "status",
+        ],
+        &[
+            column(
+                "Desired",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["desiredNumberScheduled"]))),
+            ),
+            column(
+                "Current",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["currentNumberScheduled"]))),
+            ),
+            column(
+                "Ready",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberReady"]))),
+            ),
+            column(
+                "Up-to-date",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["updatedNumberScheduled"]))),
+            ),
+            column(
+                "Available",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["numberAvailable"]))),
+            ),
+            column(
+                "Node Selector",
+                "string",
+                computed(|set, _| labels(&set["spec"]["template"]["spec"]["nodeSelector"])),
+            ),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Containers",
+                "string",
+                computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+            ),
+            wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
+            wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
+        ],
+    )
 }
 
 /// Follows upstream's `SetDefaults_DaemonSet`.

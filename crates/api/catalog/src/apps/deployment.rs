@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::StatusCounters;
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, fill, keep_old, object_at, set_if_absent, text};
 use crate::print::{container_names, images, integer_or_zero, selector};
 
@@ -20,39 +20,7 @@ pub(super) const COUNTERS: StatusCounters = StatusCounters {
 };
 
 pub(crate) fn table() -> Vec<Column> {
-    let columns = columns(&[
-        column("Ready", "string", computed(ready_cell)),
-        column(
-            "Up-to-date",
-            "string",
-            computed(|deployment, _| Value::from(integer_or_zero(&deployment["status"]["updatedReplicas"]))),
-        ),
-        column(
-            "Available",
-            "string",
-            computed(|deployment, _| {
-                Value::from(integer_or_zero(&deployment["status"]["availableReplicas"]))
-            }),
-        ),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Containers",
-            "string",
-            computed(|deployment, _| container_names(&deployment["spec"]["template"]["spec"])),
-        ),
-        wide_column(
-            "Images",
-            "string",
-            computed(|deployment, _| images(&deployment["spec"]["template"]["spec"])),
-        ),
-        wide_column(
-            "Selector",
-            "string",
-            computed(|deployment, _| selector(&deployment["spec"]["selector"])),
-        ),
-    ]);
-
-    reading_only_fields(
+    columns_reading(
         &[
             "spec.replicas",
             "spec.selector",
@@ -62,7 +30,39 @@ pub(crate) fn table() -> Vec<Column> {
             "status.readyReplicas",
             "status.updatedReplicas",
         ],
-        columns,
+        &[
+            column("Ready", "string", computed(ready_cell)),
+            column(
+                "Up-to-date",
+                "string",
+                computed(|deployment, _| {
+                    Value::from(integer_or_zero(&deployment["status"]["updatedReplicas"]))
+                }),
+            ),
+            column(
+                "Available",
+                "string",
+                computed(|deployment, _| {
+                    Value::from(integer_or_zero(&deployment["status"]["availableReplicas"]))
+                }),
+            ),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Containers",
+                "string",
+                computed(|deployment, _| container_names(&deployment["spec"]["template"]["spec"])),
+            ),
+            wide_column(
+                "Images",
+                "string",
+                computed(|deployment, _| images(&deployment["spec"]["template"]["spec"])),
+            ),
+            wide_column(
+                "Selector",
+                "string",
+                computed(|deployment, _| selector(&deployment["spec"]["selector"])),
+            ),
+        ],
     )
 }
 

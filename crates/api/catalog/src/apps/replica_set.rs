@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::StatusCounters;
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, fill, get, object_at, set};
 use crate::print::{container_names, images, integer_or_zero};
 
@@ -18,33 +18,7 @@ const COUNTERS: StatusCounters = StatusCounters {
 };
 
 pub(crate) fn table() -> Vec<Column> {
-    let columns = columns(&[
-        column(
-            "Desired",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["spec"]["replicas"]))),
-        ),
-        column(
-            "Current",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["replicas"]))),
-        ),
-        column(
-            "Ready",
-            "integer",
-            computed(|set, _| Value::from(integer_or_zero(&set["status"]["readyReplicas"]))),
-        ),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Containers",
-            "string",
-            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
-        ),
-        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
-        wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
-    ]);
-
-    reading_only_fields(
+    columns_reading(
         &[
             "spec.replicas",
             "spec.selector",
@@ -53,7 +27,31 @@ pub(crate) fn table() -> Vec<Column> {
             "status.readyReplicas",
             "status.replicas",
         ],
-        columns,
+        &[
+            column(
+                "Desired",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["spec"]["replicas"]))),
+            ),
+            column(
+                "Current",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["replicas"]))),
+            ),
+            column(
+                "Ready",
+                "integer",
+                computed(|set, _| Value::from(integer_or_zero(&set["status"]["readyReplicas"]))),
+            ),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Containers",
+                "string",
+                computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+            ),
+            wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
+            wide_column("Selector", "string", computed(|set, _| selector(&set["spec"]["selector"]))),
+        ],
     )
 }
 

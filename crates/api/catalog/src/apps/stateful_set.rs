@@ -10,7 +10,7 @@ use super::StatusCounters;
 use crate::at::At;
 use crate::check;
 use crate::core::{mirror_data_source, pvc_defaults};
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, items, object_at, set, set_if_absent, text};
 use crate::print::{container_names, images, integer_or_zero};
 
@@ -21,16 +21,24 @@ pub(super) const COUNTERS: StatusCounters = StatusCounters {
 };
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Ready", "string", computed(ready_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Containers",
-            "string",
-            computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
-        ),
-        wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
-    ])
+    columns_reading(
+        &[
+            "spec.replicas",
+            "spec.template.spec.containers.image",
+            "spec.template.spec.containers.name",
+            "status.readyReplicas",
+        ],
+        &[
+            column("Ready", "string", computed(ready_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Containers",
+                "string",
+                computed(|set, _| container_names(&set["spec"]["template"]["spec"])),
+            ),
+            wide_column("Images", "string", computed(|set, _| images(&set["spec"]["template"]["spec"]))),
+        ],
+    )
 }
 
 fn ready_cell(set: &Value, _: Timestamp) -> Value {

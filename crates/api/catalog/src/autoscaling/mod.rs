@@ -12,7 +12,7 @@ use api_machinery::resource::{Cell, Column, Resource, Rules};
 use api_machinery::schema::Arena;
 use serde_json::{Value, json};
 
-use crate::entry::{GroupVersion, column, columns, computed, texts, with_status};
+use crate::entry::{GroupVersion, column, columns_reading, computed, texts, with_status};
 use crate::fill::{Fill, fill, get, object_at, set};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -44,14 +44,17 @@ fn autoscaler_resource(group_version: &GroupVersion) -> Resource {
 }
 
 fn table() -> Vec<Column> {
-    columns(&[
-        column("Reference", "string", computed(print::reference)),
-        column("Targets", "string", computed(print::targets)),
-        column("MinPods", "string", computed(print::min_replicas)),
-        column("MaxPods", "string", computed(print::max_replicas)),
-        column("Replicas", "string", computed(print::replicas)),
-        column("Age", "string", Cell::Age),
-    ])
+    columns_reading(
+        &["spec", "status"],
+        &[
+            column("Reference", "string", computed(print::reference)),
+            column("Targets", "string", computed(print::targets)),
+            column("MinPods", "string", computed(print::min_replicas)),
+            column("MaxPods", "string", computed(print::max_replicas)),
+            column("Replicas", "string", computed(print::replicas)),
+            column("Age", "string", Cell::Age),
+        ],
+    )
 }
 
 /// Follows upstream's `SetDefaults_HorizontalPodAutoscaler`. Without a metric, the target is 80% of the requested CPU.

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, fill, get, object_at};
 use crate::print::{NONE, container_names, images, or_none, selector, since};
 
@@ -17,25 +17,39 @@ use crate::print::{NONE, container_names, images, or_none, selector, since};
 const MAX_NAME_BYTES: usize = 52;
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Schedule", "string", Cell::Path(".spec.schedule".into())),
-        column("Timezone", "string", computed(|job, _| or_none(crate::fill::text(&job["spec"], "timeZone")))),
-        column("Suspend", "boolean", computed(suspended_cell)),
-        column(
-            "Active",
-            "integer",
-            computed(|job, _| Value::from(job["status"]["active"].as_array().map_or(0, Vec::len))),
-        ),
-        column("Last Schedule", "string", computed(last_schedule_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column("Containers", "string", computed(|job, _| container_names(pod_spec_of(job)))),
-        wide_column("Images", "string", computed(|job, _| images(pod_spec_of(job)))),
-        wide_column(
-            "Selector",
-            "string",
-            computed(|job, _| selector(&job["spec"]["jobTemplate"]["spec"]["selector"])),
-        ),
-    ])
+    columns_reading(
+        &[
+            "spec.jobTemplate.spec.selector",
+            "spec.jobTemplate.spec.template.spec.containers.image",
+            "spec.jobTemplate.spec.template.spec.containers.name",
+            "spec.suspend",
+            "spec.timeZone",
+            "status",
+        ],
+        &[
+            column("Schedule", "string", Cell::Path(".spec.schedule".into())),
+            column(
+                "Timezone",
+                "string",
+                computed(|job, _| or_none(crate::fill::text(&job["spec"], "timeZone"))),
+            ),
+            column("Suspend", "boolean", computed(suspended_cell)),
+            column(
+                "Active",
+                "integer",
+                computed(|job, _| Value::from(job["status"]["active"].as_array().map_or(0, Vec::len))),
+            ),
+            column("Last Schedule", "string", computed(last_schedule_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column("Containers", "string", computed(|job, _| container_names(pod_spec_of(job)))),
+            wide_column("Images", "string", computed(|job, _| images(pod_spec_of(job)))),
+            wide_column(
+                "Selector",
+                "string",
+                computed(|job, _| selector(&job["spec"]["jobTemplate"]["spec"]["selector"])),
+            ),
+        ],
+    )
 }
 
 fn pod_spec_of(job: &Value) -> &Value {

@@ -11,24 +11,39 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::core::pod;
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, at_mut, each_mut, fill, get, has_condition, object_at, remove, set, set_if_absent};
 use crate::print::{container_names, images, integer_or_zero, selector};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Status", "string", computed(state_cell)),
-        column("Completions", "string", computed(completions_cell)),
-        column("Duration", "string", computed(duration_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Containers",
-            "string",
-            computed(|job, _| container_names(&job["spec"]["template"]["spec"])),
-        ),
-        wide_column("Images", "string", computed(|job, _| images(&job["spec"]["template"]["spec"]))),
-        wide_column("Selector", "string", computed(|job, _| selector(&job["spec"]["selector"]))),
-    ])
+    columns_reading(
+        &[
+            "metadata.deletionTimestamp",
+            "spec.completions",
+            "spec.parallelism",
+            "spec.selector",
+            "spec.template.spec.containers.image",
+            "spec.template.spec.containers.name",
+            "status.completionTime",
+            "status.conditions.status",
+            "status.conditions.type",
+            "status.startTime",
+            "status.succeeded",
+        ],
+        &[
+            column("Status", "string", computed(state_cell)),
+            column("Completions", "string", computed(completions_cell)),
+            column("Duration", "string", computed(duration_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Containers",
+                "string",
+                computed(|job, _| container_names(&job["spec"]["template"]["spec"])),
+            ),
+            wide_column("Images", "string", computed(|job, _| images(&job["spec"]["template"]["spec"]))),
+            wide_column("Selector", "string", computed(|job, _| selector(&job["spec"]["selector"]))),
+        ],
+    )
 }
 
 fn state_cell(job: &Value, _: Timestamp) -> Value {

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, column, columns, computed, selectable};
+use crate::entry::{GroupVersion, column, columns_reading, computed, selectable};
 use crate::fill::text;
 use crate::print::or_none;
 
@@ -23,7 +23,7 @@ pub(super) fn entry(group_version: &GroupVersion) -> Resource {
     let signer = computed(|bundle, _| or_none(text(&bundle["spec"], "signerName")));
     Resource {
         selectable: selectable(&["spec.signerName"]),
-        columns: columns(&[column("SignerName", "string", signer)]),
+        columns: columns_reading(&["spec.signerName"], &[column("SignerName", "string", signer)]),
         rules: Rules {
             // The name rule depends on the signer.
             name: |_, _| Vec::new(),

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use crate::at::At;
 use crate::check;
 use crate::entry::{
-    GroupVersion, GroupVersionKind, column, columns, computed, selectable, subresource, with_status,
+    GroupVersion, GroupVersionKind, column, columns_reading, computed, selectable, subresource, with_status,
 };
 use crate::fill::text;
 use crate::print::or_none;
@@ -75,13 +75,16 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
             short_names: crate::entry::texts(&["csr"]),
             subresources,
             selectable: selectable(&["spec.signerName"]),
-            columns: columns(&[
-                column("Age", "string", Cell::Age),
-                column("SignerName", "string", Cell::Path(".spec.signerName".into())),
-                column("Requestor", "string", Cell::Path(".spec.username".into())),
-                column("RequestedDuration", "string", computed(duration_cell)),
-                column("Condition", "string", computed(condition_cell)),
-            ]),
+            columns: columns_reading(
+                &["spec.expirationSeconds", "status.certificate", "status.conditions.type"],
+                &[
+                    column("Age", "string", Cell::Age),
+                    column("SignerName", "string", Cell::Path(".spec.signerName".into())),
+                    column("Requestor", "string", Cell::Path(".spec.username".into())),
+                    column("RequestedDuration", "string", computed(duration_cell)),
+                    column("Condition", "string", computed(condition_cell)),
+                ],
+            ),
             rules: Rules {
                 // Any name that a request path can hold.
                 name: |_, _| Vec::new(),

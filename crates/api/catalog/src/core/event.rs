@@ -8,26 +8,41 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, selectable as plain, wide_column};
+use crate::entry::{column, columns_reading, computed, selectable as plain, wide_column};
 use crate::fill::{get, remove, set, text};
 use crate::print::{integer_or_zero, since};
 
 pub(crate) fn table() -> Vec<Column> {
-    let mut all = columns(&[
-        column("Last Seen", "string", computed(last_seen_cell)),
-        column("Type", "string", Cell::Path(".type".into())),
-        column("Reason", "string", Cell::Path(".reason".into())),
-        column("Object", "string", computed(object_cell)),
-        wide_column(
-            "Subobject",
-            "string",
-            computed(|event, _| Value::from(text(&event["involvedObject"], "fieldPath"))),
-        ),
-        wide_column("Source", "string", computed(source_cell)),
-        column("Message", "string", computed(|event, _| Value::from(text(event, "message").trim()))),
-        wide_column("First Seen", "string", computed(first_seen_cell)),
-        wide_column("Count", "string", computed(count_cell)),
-    ]);
+    let mut all = columns_reading(
+        &[
+            "count",
+            "eventTime",
+            "firstTimestamp",
+            "involvedObject.fieldPath",
+            "involvedObject.kind",
+            "involvedObject.name",
+            "lastTimestamp",
+            "message",
+            "reportingComponent",
+            "series",
+            "source",
+        ],
+        &[
+            column("Last Seen", "string", computed(last_seen_cell)),
+            column("Type", "string", Cell::Path(".type".into())),
+            column("Reason", "string", Cell::Path(".reason".into())),
+            column("Object", "string", computed(object_cell)),
+            wide_column(
+                "Subobject",
+                "string",
+                computed(|event, _| Value::from(text(&event["involvedObject"], "fieldPath"))),
+            ),
+            wide_column("Source", "string", computed(source_cell)),
+            column("Message", "string", computed(|event, _| Value::from(text(event, "message").trim()))),
+            wide_column("First Seen", "string", computed(first_seen_cell)),
+            wide_column("Count", "string", computed(count_cell)),
+        ],
+    );
 
     // The name column comes last.
     let mut name = all.remove(0);

@@ -17,8 +17,8 @@ use api_machinery::resource::{Cell, Resource, Rules, Scope, Subresources, Verb, 
 use api_machinery::schema::Arena;
 
 use crate::entry::{
-    GroupVersion, GroupVersionKind, column, columns, computed, selectable, selectable_flag, subresource,
-    texts, with_status,
+    GroupVersion, GroupVersionKind, column, columns, columns_reading, computed, selectable, selectable_flag,
+    subresource, texts, with_status,
 };
 
 pub(crate) use endpoints::validate_endpoint_ip;
@@ -66,15 +66,22 @@ fn component_status_resource(v1: &GroupVersion) -> Resource {
         short_names: texts(&["cs"]),
         scope: Scope::Cluster,
         deprecation: Some("v1 ComponentStatus is deprecated in v1.19+"),
-        columns: columns(&[
-            column("Status", "string", computed(component::health)),
-            column(
-                "Message",
-                "string",
-                computed(|status, _| component::condition_field_cell(status, "message")),
-            ),
-            column("Error", "string", computed(|status, _| component::condition_field_cell(status, "error"))),
-        ]),
+        columns: columns_reading(
+            &["conditions"],
+            &[
+                column("Status", "string", computed(component::health)),
+                column(
+                    "Message",
+                    "string",
+                    computed(|status, _| component::condition_field_cell(status, "message")),
+                ),
+                column(
+                    "Error",
+                    "string",
+                    computed(|status, _| component::condition_field_cell(status, "error")),
+                ),
+            ],
+        ),
         ..v1.computed("ComponentStatus", "componentstatuses")
     }
 }
@@ -84,10 +91,13 @@ fn endpoints_resource(v1: &GroupVersion) -> Resource {
         deprecation: Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),
         short_names: texts(&["ep"]),
         singular: "endpoints".into(),
-        columns: columns(&[
-            column("Endpoints", "string", computed(endpoints::summary)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["subsets.addresses.ip", "subsets.ports.port"],
+            &[
+                column("Endpoints", "string", computed(endpoints::summary)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: endpoints::default,
             validate: endpoints::validate,
@@ -192,10 +202,13 @@ fn node_resource(v1: &GroupVersion) -> Resource {
 fn config_map_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["cm"]),
-        columns: columns(&[
-            column("Data", "string", computed(config::config_map_size)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["binaryData.*", "data.*"],
+            &[
+                column("Data", "string", computed(config::config_map_size)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: config::validate_config_map,
             validate_update: config::validate_config_map_update,
@@ -209,11 +222,14 @@ fn config_map_resource(v1: &GroupVersion) -> Resource {
 
 fn secret_resource(v1: &GroupVersion) -> Resource {
     Resource {
-        columns: columns(&[
-            column("Type", "string", Cell::Path(".type".into())),
-            column("Data", "string", computed(config::secret_size)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["data.*"],
+            &[
+                column("Type", "string", Cell::Path(".type".into())),
+                column("Data", "string", computed(config::secret_size)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         selectable: selectable(&["type"]),
         rules: Rules {
             default: config::secret_defaults,
@@ -235,10 +251,13 @@ fn service_account_resource(v1: &GroupVersion) -> Resource {
             others: vec![subresource("token", token, Verbs::CREATE)],
             ..Subresources::default()
         },
-        columns: columns(&[
-            column("Secrets", "string", computed(config::service_account_secrets)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["secrets"],
+            &[
+                column("Secrets", "string", computed(config::service_account_secrets)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             prepare_create: config::keep_secret_names,
             prepare_update: |new, _| config::keep_secret_names(new),
@@ -316,23 +335,26 @@ fn pod_resource(v1: &GroupVersion) -> Resource {
 fn pod_template_resource(v1: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
-        columns: columns(&[
-            column(
-                "Containers",
-                "string",
-                computed(|object, _| crate::print::container_names(&object["template"]["spec"])),
-            ),
-            column(
-                "Images",
-                "string",
-                computed(|object, _| crate::print::images(&object["template"]["spec"])),
-            ),
-            column(
-                "Pod Labels",
-                "string",
-                computed(|object, _| crate::print::labels(&object["template"]["metadata"]["labels"])),
-            ),
-        ]),
+        columns: columns_reading(
+            &["template.metadata.labels", "template.spec.containers.image", "template.spec.containers.name"],
+            &[
+                column(
+                    "Containers",
+                    "string",
+                    computed(|object, _| crate::print::container_names(&object["template"]["spec"])),
+                ),
+                column(
+                    "Images",
+                    "string",
+                    computed(|object, _| crate::print::images(&object["template"]["spec"])),
+                ),
+                column(
+                    "Pod Labels",
+                    "string",
+                    computed(|object, _| crate::print::labels(&object["template"]["metadata"]["labels"])),
+                ),
+            ],
+        ),
         rules: Rules {
             default: |object| {
                 if let Some(template) = crate::fill::object_at(object, &["template"]) {

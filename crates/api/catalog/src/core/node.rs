@@ -12,29 +12,13 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, embedded_json, resources};
-use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{get, remove, round_resources, set, set_if_absent, text};
 use crate::print::NONE;
 
 pub(crate) fn table() -> Vec<Column> {
     let info = |field: &'static str| Cell::Path(format!(".status.nodeInfo.{field}").into());
-    let columns = columns(&[
-        column("Status", "string", computed(state_cell)),
-        column("Roles", "string", computed(roles_cell)),
-        column("Age", "string", Cell::Age),
-        column("Version", "string", info("kubeletVersion")),
-        wide_column("Internal-IP", "string", computed(|node, _| address_cell(node, "InternalIP"))),
-        wide_column("External-IP", "string", computed(|node, _| address_cell(node, "ExternalIP"))),
-        wide_column("OS-Image", "string", computed(|node, _| node_info_cell(node, "osImage"))),
-        wide_column("Kernel-Version", "string", computed(|node, _| node_info_cell(node, "kernelVersion"))),
-        wide_column(
-            "Container-Runtime",
-            "string",
-            computed(|node, _| node_info_cell(node, "containerRuntimeVersion")),
-        ),
-    ]);
-
-    reading_only_fields(
+    columns_reading(
         &[
             "metadata.labels",
             "spec.unschedulable",
@@ -43,7 +27,25 @@ pub(crate) fn table() -> Vec<Column> {
             "status.conditions.type",
             "status.nodeInfo",
         ],
-        columns,
+        &[
+            column("Status", "string", computed(state_cell)),
+            column("Roles", "string", computed(roles_cell)),
+            column("Age", "string", Cell::Age),
+            column("Version", "string", info("kubeletVersion")),
+            wide_column("Internal-IP", "string", computed(|node, _| address_cell(node, "InternalIP"))),
+            wide_column("External-IP", "string", computed(|node, _| address_cell(node, "ExternalIP"))),
+            wide_column("OS-Image", "string", computed(|node, _| node_info_cell(node, "osImage"))),
+            wide_column(
+                "Kernel-Version",
+                "string",
+                computed(|node, _| node_info_cell(node, "kernelVersion")),
+            ),
+            wide_column(
+                "Container-Runtime",
+                "string",
+                computed(|node, _| node_info_cell(node, "containerRuntimeVersion")),
+            ),
+        ],
     )
 }
 

@@ -11,15 +11,18 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check::{self, resources};
-use crate::entry::{column, columns, computed};
+use crate::entry::{column, columns_reading, computed};
 use crate::fill::{each_mut, get, object_at, set_if_absent, text};
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Request", "string", computed(|quota, _| usage_cell(quota, false))),
-        column("Limit", "string", computed(|quota, _| usage_cell(quota, true))),
-        column("Age", "string", Cell::Age),
-    ])
+    columns_reading(
+        &["status"],
+        &[
+            column("Request", "string", computed(|quota, _| usage_cell(quota, false))),
+            column("Limit", "string", computed(|quota, _| usage_cell(quota, true))),
+            column("Age", "string", Cell::Age),
+        ],
+    )
 }
 
 fn usage_cell(quota: &Value, limits: bool) -> Value {

@@ -17,7 +17,7 @@ use api_machinery::schema::Arena;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, column, columns, computed, selectable, with_status};
+use crate::entry::{GroupVersion, column, columns, columns_reading, computed, selectable, with_status};
 use crate::fill::{Fill, at_mut, each_mut, fill, remove};
 use crate::print::since;
 
@@ -49,17 +49,20 @@ fn taint_rule_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
         subresources: with_status(),
-        columns: columns(&[
-            column("Key", "string", Cell::Path(".spec.taint.key".into())),
-            column("Value", "string", Cell::Path(".spec.taint.value".into())),
-            column("Effect", "string", Cell::Path(".spec.taint.effect".into())),
-            column(
-                "TimeAdded",
-                "string",
-                computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into()),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.taint"],
+            &[
+                column("Key", "string", Cell::Path(".spec.taint.key".into())),
+                column("Value", "string", Cell::Path(".spec.taint.value".into())),
+                column("Effect", "string", Cell::Path(".spec.taint.effect".into())),
+                column(
+                    "TimeAdded",
+                    "string",
+                    computed(|rule, now| since(&rule["spec"]["taint"]["timeAdded"], now).into()),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: slice::validate_taint_rule,
             validate_status_update: slice::validate_taint_rule_status,
@@ -72,10 +75,10 @@ fn taint_rule_resource(group_version: &GroupVersion) -> Resource {
 fn claim_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
-        columns: columns(&[
-            column("State", "string", computed(state_cell)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["metadata.deletionTimestamp", "status.allocation.*", "status.reservedFor"],
+            &[column("State", "string", computed(state_cell)), column("Age", "string", Cell::Age)],
+        ),
         rules: Rules {
             default: |claim| {
                 claim_defaults(claim.get_mut("spec"));

@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::entry::{
-    GroupVersion, column, columns, computed, keep_spec_and_metadata, selectable, texts, with_status,
+    GroupVersion, column, columns_reading, computed, keep_spec_and_metadata, selectable, texts, with_status,
 };
 use crate::fill::{Fill, at_mut, each_mut, fill, get, set, text};
 use crate::print::{NONE, load_balancer_address, or_none, selector, truncated_list};
@@ -33,11 +33,14 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 fn ingress_class_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         has_generation: true,
-        columns: columns(&[
-            column("Controller", "string", Cell::Path(".spec.controller".into())),
-            column("Parameters", "string", computed(class_parameters_cell)),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec"],
+            &[
+                column("Controller", "string", Cell::Path(".spec.controller".into())),
+                column("Parameters", "string", computed(class_parameters_cell)),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: |class| {
                 if let Some(parameters) = at_mut(class, &["spec", "parameters"]) {
@@ -66,17 +69,20 @@ fn ingress_resource(group_version: &GroupVersion) -> Resource {
         short_names: texts(&["ing"]),
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[
-            column(
-                "Class",
-                "string",
-                computed(|object, _| or_none(text(&object["spec"], "ingressClassName"))),
-            ),
-            column("Hosts", "string", computed(hosts_cell)),
-            column("Address", "string", computed(addresses_cell)),
-            column("Ports", "string", computed(|object, _| ports_cell(object))),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.ingressClassName", "spec.rules.host", "spec.tls", "status"],
+            &[
+                column(
+                    "Class",
+                    "string",
+                    computed(|object, _| or_none(text(&object["spec"], "ingressClassName"))),
+                ),
+                column("Hosts", "string", computed(hosts_cell)),
+                column("Address", "string", computed(addresses_cell)),
+                column("Ports", "string", computed(|object, _| ports_cell(object))),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: validate::ingress,
             validate_create: validate::new_ingress,
@@ -108,7 +114,7 @@ fn ports_cell(ingress: &Value) -> Value {
 fn ip_address_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["ip"]),
-        columns: columns(&[column("ParentRef", "string", computed(parent_cell))]),
+        columns: columns_reading(&["spec"], &[column("ParentRef", "string", computed(parent_cell))]),
         selectable: selectable(&[]),
         rules: Rules {
             validate: validate::address,
@@ -132,10 +138,17 @@ fn policy_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["netpol"]),
         has_generation: true,
-        columns: columns(&[
-            column("Pod-Selector", "string", computed(|object, _| selector(&object["spec"]["podSelector"]))),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.podSelector"],
+            &[
+                column(
+                    "Pod-Selector",
+                    "string",
+                    computed(|object, _| selector(&object["spec"]["podSelector"])),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules { default: policy_defaults, validate: validate::policy, ..Rules::default() },
         ..group_version.kind("NetworkPolicy", "networkpolicies")
     }
@@ -161,17 +174,21 @@ fn policy_defaults(policy: &mut Value) {
 fn service_cidr_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
-        columns: columns(&[
-            column(
-                "CIDRs",
-                "string",
-                computed(|object, _| {
-                    let ranges = object["spec"]["cidrs"].array_or_empty().iter().filter_map(Value::as_str);
-                    Value::from(ranges.collect::<Vec<_>>().join(","))
-                }),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec"],
+            &[
+                column(
+                    "CIDRs",
+                    "string",
+                    computed(|object, _| {
+                        let ranges =
+                            object["spec"]["cidrs"].array_or_empty().iter().filter_map(Value::as_str);
+                        Value::from(ranges.collect::<Vec<_>>().join(","))
+                    }),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate_create: validate::service_cidr,
             prepare_status: keep_spec_and_metadata,

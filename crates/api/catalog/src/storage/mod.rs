@@ -11,7 +11,9 @@ use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{GroupVersion, column, columns, computed, keep_spec_and_metadata, texts, with_status};
+use crate::entry::{
+    GroupVersion, column, columns, columns_reading, computed, keep_spec_and_metadata, texts, with_status,
+};
 use crate::fill::{Fill, fill, get, object_at, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -30,15 +32,22 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
 fn driver_resource(group_version: &GroupVersion) -> Resource {
     let flag = |field: &'static str| Cell::Path(format!(".spec.{field}").into());
     Resource {
-        columns: columns(&[
-            column("AttachRequired", "boolean", flag("attachRequired")),
-            column("PodInfoOnMount", "boolean", flag("podInfoOnMount")),
-            column("StorageCapacity", "boolean", flag("storageCapacity")),
-            column("TokenRequests", "string", computed(token_requests_cell)),
-            column("RequiresRepublish", "boolean", flag("requiresRepublish")),
-            column("Modes", "string", computed(|object, _| crate::print::joined(modes(object).into_iter()))),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec"],
+            &[
+                column("AttachRequired", "boolean", flag("attachRequired")),
+                column("PodInfoOnMount", "boolean", flag("podInfoOnMount")),
+                column("StorageCapacity", "boolean", flag("storageCapacity")),
+                column("TokenRequests", "string", computed(token_requests_cell)),
+                column("RequiresRepublish", "boolean", flag("requiresRepublish")),
+                column(
+                    "Modes",
+                    "string",
+                    computed(|object, _| crate::print::joined(modes(object).into_iter())),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             default: driver_defaults,
             validate: validate::driver,
@@ -96,14 +105,19 @@ fn driver_defaults(driver: &mut Value) {
 
 fn node_resource(group_version: &GroupVersion) -> Resource {
     Resource {
-        columns: columns(&[
-            column(
-                "Drivers",
-                "integer",
-                computed(|object, _| Value::from(object["spec"]["drivers"].as_array().map_or(0, Vec::len))),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["spec.drivers.name"],
+            &[
+                column(
+                    "Drivers",
+                    "integer",
+                    computed(|object, _| {
+                        Value::from(object["spec"]["drivers"].as_array().map_or(0, Vec::len))
+                    }),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: validate::node,
             validate_update: validate::node_update,
@@ -116,14 +130,17 @@ fn node_resource(group_version: &GroupVersion) -> Resource {
 
 fn capacity_resource(group_version: &GroupVersion) -> Resource {
     Resource {
-        columns: columns(&[
-            column("StorageClassName", "string", Cell::Path(".storageClassName".into())),
-            column(
-                "Capacity",
-                "string",
-                computed(|object, _| get(object, "capacity").cloned().unwrap_or(Value::from("<unset>"))),
-            ),
-        ]),
+        columns: columns_reading(
+            &["capacity"],
+            &[
+                column("StorageClassName", "string", Cell::Path(".storageClassName".into())),
+                column(
+                    "Capacity",
+                    "string",
+                    computed(|object, _| get(object, "capacity").cloned().unwrap_or(Value::from("<unset>"))),
+                ),
+            ],
+        ),
         rules: Rules {
             validate: validate::capacity,
             validate_update: validate::capacity_update,
@@ -137,25 +154,28 @@ fn capacity_resource(group_version: &GroupVersion) -> Resource {
 const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
 fn class_resource(group_version: &GroupVersion) -> Resource {
-    let mut table = columns(&[
-        column("Provisioner", "string", Cell::Path(".provisioner".into())),
-        column(
-            "ReclaimPolicy",
-            "string",
-            computed(|object, _| cell_or_default(object, "reclaimPolicy", "Delete")),
-        ),
-        column(
-            "VolumeBindingMode",
-            "string",
-            computed(|object, _| cell_or_default(object, "volumeBindingMode", "Immediate")),
-        ),
-        column(
-            "AllowVolumeExpansion",
-            "string",
-            computed(|object, _| Value::from(object["allowVolumeExpansion"] == true)),
-        ),
-        column("Age", "string", Cell::Age),
-    ]);
+    let mut table = columns_reading(
+        &["allowVolumeExpansion", "reclaimPolicy", "volumeBindingMode"],
+        &[
+            column("Provisioner", "string", Cell::Path(".provisioner".into())),
+            column(
+                "ReclaimPolicy",
+                "string",
+                computed(|object, _| cell_or_default(object, "reclaimPolicy", "Delete")),
+            ),
+            column(
+                "VolumeBindingMode",
+                "string",
+                computed(|object, _| cell_or_default(object, "volumeBindingMode", "Immediate")),
+            ),
+            column(
+                "AllowVolumeExpansion",
+                "string",
+                computed(|object, _| Value::from(object["allowVolumeExpansion"] == true)),
+            ),
+            column("Age", "string", Cell::Age),
+        ],
+    );
     table[0].cell = computed(class_name_cell);
 
     Resource {
@@ -194,17 +214,20 @@ fn cell_or_default(object: &Value, field: &str, default: &'static str) -> Value 
 fn attachment_resource(group_version: &GroupVersion) -> Resource {
     Resource {
         subresources: with_status(),
-        columns: columns(&[
-            column("Attacher", "string", Cell::Path(".spec.attacher".into())),
-            column("PV", "string", Cell::Path(".spec.source.persistentVolumeName".into())),
-            column("Node", "string", Cell::Path(".spec.nodeName".into())),
-            column(
-                "Attached",
-                "boolean",
-                computed(|object, _| Value::from(object["status"]["attached"] == true)),
-            ),
-            column("Age", "string", Cell::Age),
-        ]),
+        columns: columns_reading(
+            &["status.attached"],
+            &[
+                column("Attacher", "string", Cell::Path(".spec.attacher".into())),
+                column("PV", "string", Cell::Path(".spec.source.persistentVolumeName".into())),
+                column("Node", "string", Cell::Path(".spec.nodeName".into())),
+                column(
+                    "Attached",
+                    "boolean",
+                    computed(|object, _| Value::from(object["status"]["attached"] == true)),
+                ),
+                column("Age", "string", Cell::Age),
+            ],
+        ),
         rules: Rules {
             validate: validate::attachment,
             validate_update: validate::attachment_update,

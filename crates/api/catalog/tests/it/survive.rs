@@ -1,9 +1,10 @@
-//! Fuzzes defaulting and validation, which must not panic.
+//! Fuzzes defaulting and validation, which must not panic, and the cells of tables.
 
 use api_catalog::catalog;
 use api_machinery::field::Errors;
 use api_machinery::resource::Resource;
 use api_machinery::schema::{Kind, View};
+use api_machinery::table::RowBuffer;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use proptest::test_runner::TestRng;
@@ -139,6 +140,19 @@ proptest! {
             let schema = resource.schema.view();
             let (old, new) = (maker.value(schema, 9), maker.value(schema, 9));
             exercise(resource, &old, &new);
+        }
+    }
+
+    #[test]
+    fn cells_read_only_the_fields_that_their_columns_name(seed in any::<[u8; 32]>()) {
+        let mut maker = Maker { rng: TestRng::from_seed(proptest::test_runner::RngAlgorithm::ChaCha, &seed) };
+        let now: Timestamp = "2026-01-01T01:00:00Z".parse().expect("time");
+        let mut buffer = RowBuffer::default();
+        for resource in catalog().iter() {
+            let object = maker.value(resource.schema.view(), 7);
+            if object["metadata"].is_object() {
+                crate::tables::assert_stored_row(resource, &object, now, &mut buffer);
+            }
         }
     }
 }

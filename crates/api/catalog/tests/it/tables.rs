@@ -2,7 +2,7 @@
 //!
 //! Each file is a list of YAML documents, with an `object` and its expected `cells` by column.
 
-use api_machinery::resource::Resource;
+use api_machinery::resource::{Cell, Resource};
 use api_machinery::table::{self, IncludeObject, RowBuffer, RowWriter};
 use api_machinery::{encode, meta};
 use jiff::Timestamp;
@@ -33,7 +33,7 @@ fn cells_are_what_kubectl_shows() {
 }
 
 /// A row that is written from stored bytes must be that of the whole object, whichever row the buffer held before.
-fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp, buffer: &mut RowBuffer) {
+pub fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp, buffer: &mut RowBuffer) {
     let mut object = object.clone();
     meta::set_text(&mut object, "uid", "u");
     meta::set_resource_version(&mut object, 7);
@@ -42,18 +42,17 @@ fn assert_stored_row(resource: &Resource, object: &Value, now: Timestamp, buffer
     for include in [IncludeObject::None, IncludeObject::Metadata, IncludeObject::Object] {
         let row =
             RowWriter::new(columns, "v1", include).row(columns, &stored, 7, now, buffer).expect("a row");
-        assert_eq!(
-            String::from_utf8_lossy(row),
-            table::row(columns, &object, "v1", include, now).to_string()
-        );
+        let row: Value = serde_json::from_slice(row).expect("JSON");
+        assert_eq!(row, table::row(columns, &object, "v1", include, now), "{}", resource.kind);
     }
 }
 
 #[test]
-fn every_column_has_a_description() {
+fn every_column_has_a_description_and_names_the_fields_that_it_reads() {
     for resource in api_catalog::catalog().iter() {
         for column in &resource.columns {
             assert!(!column.description.is_empty(), "{} of {}", column.name, resource.kind);
+            assert!(!matches!(column.cell, Cell::Fn(_)), "{} of {}", column.name, resource.kind);
         }
     }
 }

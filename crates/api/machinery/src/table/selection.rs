@@ -16,6 +16,8 @@ const MAX_DEPTH: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct FieldSelection {
     is_whole: bool,
+    /// Whether the fields that are not selected are there, as null.
+    has_all_keys: bool,
     /// In the order of [`FieldSelection::position`].
     fields: Vec<(String, FieldSelection)>,
 }
@@ -23,11 +25,16 @@ pub(super) struct FieldSelection {
 impl FieldSelection {
     /// Selects all that is at this path.
     pub fn add<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) {
-        let mut part = self;
-        for name in path {
-            part = part.add_field(name.as_ref());
-        }
-        part.is_whole = true;
+        self.descend(path).is_whole = true;
+    }
+
+    /// Selects the keys of the map at this path, without their values.
+    pub fn add_keys<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) {
+        self.descend(path).has_all_keys = true;
+    }
+
+    fn descend<S: AsRef<str>>(&mut self, path: impl IntoIterator<Item = S>) -> &mut FieldSelection {
+        path.into_iter().fold(self, |part, name| part.add_field(name.as_ref()))
     }
 
     fn add_field(&mut self, name: &str) -> &mut FieldSelection {
@@ -87,7 +94,12 @@ impl FieldSelection {
 
         match self.field(name) {
             Some(part) => part.read(cursor, slots.slot(name)?, depth),
-            None => cursor.skip().map(drop),
+            None => {
+                if self.has_all_keys {
+                    *slots.slot(name)? = Value::Null;
+                }
+                cursor.skip().map(drop)
+            }
         }
     }
 

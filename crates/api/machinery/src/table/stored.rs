@@ -1,25 +1,20 @@
 //! Writes the rows of a table from stored objects, decoding only the fields that cells read.
 
-use std::borrow::Cow;
-
 use jiff::Timestamp;
 use serde_json::Value;
 
 use super::selection::{FieldSelection, overwrite_object};
 use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
-use crate::reprint;
-use crate::scan::{self, Cursor};
+use crate::encode::PREFIX;
+use crate::scan::Cursor;
 
 const METADATA: &[u8] = br#""metadata""#;
-const RESOURCE_VERSION: &[u8] = br#""resourceVersion""#;
 
-/// Writes the same bytes as [`row`](super::row) gives for the decoded object.
+/// Writes what [`row`](super::row) gives for the decoded object. As in a list, the stored JSON is copied.
 #[derive(Debug)]
 pub struct RowWriter {
     /// What the cells read.
     part: FieldSelection,
-    /// Set where `part` is the whole object only because a [`Cell::Fn`] does not say what it reads.
-    omits_managed_fields: bool,
     version: &'static str,
     include: IncludeObject,
 }
@@ -35,24 +30,23 @@ impl RowWriter {
     /// For these columns. `version` is that of `meta.k8s.io`.
     pub fn new(columns: &[Column], version: &'static str, include: IncludeObject) -> RowWriter {
         let mut part = FieldSelection::default();
-        let mut omits_managed_fields = false;
         for column in columns {
             match &column.cell {
                 Cell::Age => part.add("metadata.creationTimestamp".split('.')),
                 Cell::Path(path) => part.add(leading_fields(path)),
                 Cell::Reading(paths, _) => {
                     for path in *paths {
-                        part.add(path.split('.'));
+                        match path.strip_suffix(".*") {
+                            Some(map) => part.add_keys(map.split('.')),
+                            None => part.add(path.split('.')),
+                        }
                     }
                 }
-                Cell::Fn(_) => {
-                    part.add(Vec::<String>::new());
-                    omits_managed_fields = true;
-                }
+                Cell::Fn(_) => part.add(Vec::<String>::new()),
             }
         }
 
-        RowWriter { part, omits_managed_fields, version, include }
+        RowWriter { part, version, include }
     }
 
     /// The row of a stored object, or `None` if its bytes are malformed. `columns` must be those given to [`RowWriter::new`].
@@ -65,8 +59,10 @@ impl RowWriter {
         buffer: &'a mut RowBuffer,
     ) -> Option<&'a [u8]> {
         let RowBuffer { object, json: out } = buffer;
-        let revision = format!("\"{revision}\"");
-        let metadata = self.read(stored, revision.as_bytes(), object)?;
+        let mut digits = itoa::Buffer::new();
+        let revision = digits.format(revision);
+        let members = stored.strip_prefix(PREFIX.as_bytes())?;
+        let metadata_end = self.read(stored, revision, object)?;
         let cells: Vec<Value> = columns.iter().map(|column| cell(column, object, now)).collect();
 
         out.clear();
@@ -74,59 +70,53 @@ impl RowWriter {
         serde_json::to_writer(&mut *out, &cells).ok()?;
 
         out.extend_from_slice(br#","object":"#);
+        let mut write = |parts: &[&[u8]]| parts.iter().for_each(|part| out.extend_from_slice(part));
+        let head = [br#""metadata":{"resourceVersion":""#, revision.as_bytes(), br#"","#];
         match self.include {
-            IncludeObject::None => out.extend_from_slice(b"null"),
+            IncludeObject::None => write(&[b"null"]),
             IncludeObject::Metadata => {
-                out.extend_from_slice(br#"{"apiVersion":"meta.k8s.io/"#);
-                out.extend_from_slice(self.version.as_bytes());
-                out.extend_from_slice(br#"","kind":"PartialObjectMetadata","metadata":"#);
-                write_object(&metadata, out);
-                out.push(b'}');
+                let kind = br#"","kind":"PartialObjectMetadata","#;
+                write(&[br#"{"apiVersion":"meta.k8s.io/"#, self.version.as_bytes(), kind]);
+                write(&head);
+                write(&[&stored[PREFIX.len()..metadata_end], b"}"]);
             }
             IncludeObject::Object => {
-                let mut printed = Vec::new();
-                write_object(&metadata, &mut printed);
-                write_object(&members_with(&mut Cursor::new(stored), METADATA, &printed)?, out);
+                write(&[b"{"]);
+                write(&head);
+                write(&[members]);
             }
         }
         out.push(b'}');
         Some(out.as_slice())
     }
 
-    /// Makes `object` what the cells read, and returns the members of the metadata. They are most of a row, so one pass over
-    /// them serves both.
-    fn read<'a>(&self, stored: &'a [u8], revision: &'a [u8], object: &mut Value) -> Option<Members<'a>> {
+    /// Makes `object` what the cells read, and returns where the stored metadata ends.
+    fn read(&self, stored: &[u8], revision: &str, object: &mut Value) -> Option<usize> {
         // It is stored first, which is out of order.
         let mut metadata =
             object.as_object_mut().and_then(|fields| fields.remove("metadata")).unwrap_or_default();
+        let selected = self.part.field(b"metadata");
 
-        let mut members = None;
+        let mut metadata_end = None;
         overwrite_object(object, &mut |slots| {
             Cursor::new(stored).members(|key, cursor| {
                 if key != METADATA {
                     return self.part.read_member(key, cursor, slots, 0);
                 }
-                members = Some(members_with(cursor, RESOURCE_VERSION, revision)?);
+                match selected {
+                    Some(part) => part.read(cursor, &mut metadata, 0)?,
+                    None => cursor.skip().map(drop)?,
+                }
+                metadata_end = Some(cursor.position());
                 Some(())
             })
         })?;
-        let members = members?;
 
-        if let Some(selected) = self.part.field(b"metadata") {
-            overwrite_object(&mut metadata, &mut |slots| {
-                for (key, json) in &members {
-                    let name = scan::unquoted(key);
-                    if let Some(part) = selected.field(name)
-                        && !(self.omits_managed_fields && name == b"managedFields")
-                    {
-                        part.read(&mut Cursor::new(json), slots.slot(name)?, 0)?;
-                    }
-                }
-                Some(())
-            })?;
-            object.as_object_mut()?.insert("metadata".to_owned(), metadata);
+        if selected.is_some_and(|part| part.field(b"resourceVersion").is_some()) {
+            metadata.as_object_mut()?.insert("resourceVersion".to_owned(), revision.into());
         }
-        Some(members)
+        object.as_object_mut()?.insert("metadata".to_owned(), metadata);
+        metadata_end
     }
 }
 
@@ -139,43 +129,6 @@ fn leading_fields(path: &str) -> Vec<String> {
         rest = after;
     }
     fields
-}
-
-/// The keys and values of an object as they are printed, in the order of the keys.
-type Members<'a> = Vec<(&'a [u8], Cow<'a, [u8]>)>;
-
-/// Advances past an object and returns its members, with one added or replaced. `None` if a key has an escape or comes twice.
-fn members_with<'a>(cursor: &mut Cursor<'a>, set_key: &'a [u8], set_value: &'a [u8]) -> Option<Members<'a>> {
-    let mut members: Members<'a> = Vec::with_capacity(16);
-    members.push((set_key, Cow::Borrowed(set_value)));
-
-    cursor.members(|key, cursor| {
-        if key == set_key {
-            return cursor.skip().map(drop);
-        }
-        if key.contains(&b'\\') {
-            return None;
-        }
-
-        let position =
-            members.binary_search_by(|(known, _)| scan::unquoted(known).cmp(scan::unquoted(key))).err()?;
-        members.insert(position, (key, reprint::read(cursor)?));
-        Some(())
-    })?;
-    Some(members)
-}
-
-fn write_object(members: &Members<'_>, out: &mut Vec<u8>) {
-    out.push(b'{');
-    for (at, (key, json)) in members.iter().enumerate() {
-        if at > 0 {
-            out.push(b',');
-        }
-        out.extend_from_slice(key);
-        out.push(b':');
-        out.extend_from_slice(json);
-    }
-    out.push(b'}');
 }
 
 #[cfg(test)]
@@ -221,6 +174,9 @@ mod tests {
             Cell::Age,
             Cell::Fn(|object, _| object["spec"].clone()),
             Cell::Reading(&["spec.list.n"], |object, _| object["spec"]["list"][1]["n"].clone()),
+            Cell::Reading(&["spec.*", "spec.list.n"], |object, _| {
+                json!([object["spec"].as_object().map(|spec| spec.len()), object["spec"]["list"][0]["n"]])
+            }),
         ];
 
         let mut buffer = RowBuffer::default();
@@ -233,8 +189,9 @@ mod tests {
                 let row = RowWriter::new(&columns, "v1beta1", include)
                     .row(&columns, &stored, 7, now, &mut buffer)
                     .expect("a row");
-                let expected = super::super::row(&columns, &decoded, "v1beta1", include, now).to_string();
-                assert_eq!(String::from_utf8_lossy(row), expected, "{:?}", columns[0].cell);
+                let expected = super::super::row(&columns, &decoded, "v1beta1", include, now);
+                let row: Value = serde_json::from_slice(row).expect("JSON");
+                assert_eq!(row, expected, "{:?}", columns[0].cell);
             }
         }
         assert_eq!(

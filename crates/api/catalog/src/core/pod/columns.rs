@@ -6,27 +6,12 @@ use api_machinery::value_ext::ValueExt;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::entry::{column, columns, computed, reading_only_fields, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{get, text};
 use crate::print::{NONE, integer_or_zero, or_none, since};
 
 pub(crate) fn table() -> Vec<Column> {
-    let columns = columns(&[
-        column("Ready", "string", computed(|pod, _| Summary::of(pod).ready())),
-        column("Status", "string", computed(|pod, _| Value::from(Summary::of(pod).reason))),
-        column("Restarts", "string", computed(|pod, now| Summary::of(pod).restarts(now))),
-        column("Age", "string", Cell::Age),
-        wide_column("IP", "string", computed(ip_cell)),
-        wide_column("Node", "string", computed(|pod, _| or_none(text(&pod["spec"], "nodeName")))),
-        wide_column(
-            "Nominated Node",
-            "string",
-            computed(|pod, _| or_none(text(&pod["status"], "nominatedNodeName"))),
-        ),
-        wide_column("Readiness Gates", "string", computed(readiness_gates_cell)),
-    ]);
-
-    reading_only_fields(
+    columns_reading(
         &[
             "metadata.deletionTimestamp",
             "spec.containers.name",
@@ -47,7 +32,20 @@ pub(crate) fn table() -> Vec<Column> {
             "status.podIPs",
             "status.reason",
         ],
-        columns,
+        &[
+            column("Ready", "string", computed(|pod, _| Summary::of(pod).ready())),
+            column("Status", "string", computed(|pod, _| Value::from(Summary::of(pod).reason))),
+            column("Restarts", "string", computed(|pod, now| Summary::of(pod).restarts(now))),
+            column("Age", "string", Cell::Age),
+            wide_column("IP", "string", computed(ip_cell)),
+            wide_column("Node", "string", computed(|pod, _| or_none(text(&pod["spec"], "nodeName")))),
+            wide_column(
+                "Nominated Node",
+                "string",
+                computed(|pod, _| or_none(text(&pod["status"], "nominatedNodeName"))),
+            ),
+            wide_column("Readiness Gates", "string", computed(readiness_gates_cell)),
+        ],
     )
 }
 

@@ -19,7 +19,7 @@ use small_code::CollectBTree;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, each_mut, fill, get, items, keep_old, object_at, remove, set, set_if_absent, text};
 use crate::print::{NONE, integer_or_zero};
 
@@ -32,22 +32,33 @@ const NODE_PORT: &str = "NodePort";
 const HEADLESS: &str = "None";
 
 pub(crate) fn table() -> Vec<Column> {
-    columns(&[
-        column("Type", "string", Cell::Path(".spec.type".into())),
-        column(
-            "Cluster-IP",
-            "string",
-            computed(|object, _| crate::print::or_none(text(&object["spec"], "clusterIP"))),
-        ),
-        column("External-IP", "string", computed(external_ip_cell)),
-        column("Port(s)", "string", computed(ports_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column(
-            "Selector",
-            "string",
-            computed(|object, _| crate::print::labels(&object["spec"]["selector"])),
-        ),
-    ])
+    columns_reading(
+        &[
+            "spec.clusterIP",
+            "spec.externalIPs",
+            "spec.externalName",
+            "spec.ports",
+            "spec.selector",
+            "spec.type",
+            "status.loadBalancer",
+        ],
+        &[
+            column("Type", "string", Cell::Path(".spec.type".into())),
+            column(
+                "Cluster-IP",
+                "string",
+                computed(|object, _| crate::print::or_none(text(&object["spec"], "clusterIP"))),
+            ),
+            column("External-IP", "string", computed(external_ip_cell)),
+            column("Port(s)", "string", computed(ports_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column(
+                "Selector",
+                "string",
+                computed(|object, _| crate::print::labels(&object["spec"]["selector"])),
+            ),
+        ],
+    )
 }
 
 fn string_items(list: &Value) -> Vec<&str> {

@@ -5,7 +5,7 @@ mod validate;
 use api_machinery::resource::{Cell, Column, DerivedFields, keep_status};
 use serde_json::{Value, json};
 
-use crate::entry::{column, columns, computed, wide_column};
+use crate::entry::{column, columns_reading, computed, wide_column};
 use crate::fill::{Fill, fill, get, object_at, round_resources, set, set_if_absent, text};
 use crate::print::access_modes;
 
@@ -15,28 +15,38 @@ pub(crate) use validate::{
 };
 
 pub(crate) fn pvc_table() -> Vec<Column> {
-    columns(&[
-        column("Status", "string", computed(|pvc, _| phase_cell(pvc))),
-        column("Volume", "string", computed(|pvc, _| Value::from(text(&pvc["spec"], "volumeName")))),
-        column(
-            "Capacity",
-            "string",
-            computed(|pvc, _| cell_if_bound(pvc, text(&pvc["status"]["capacity"], "storage"))),
-        ),
-        column(
-            "Access Modes",
-            "string",
-            computed(|pvc, _| cell_if_bound(pvc, &access_modes(&pvc["status"]["accessModes"]))),
-        ),
-        column(
-            "StorageClass",
-            "string",
-            computed(|pvc, _| Value::from(text(&pvc["spec"], "storageClassName"))),
-        ),
-        column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
-        column("Age", "string", Cell::Age),
-        wide_column("VolumeMode", "string", computed(|pvc, _| volume_mode_cell(&pvc["spec"]))),
-    ])
+    columns_reading(
+        &[
+            "metadata.deletionTimestamp",
+            "spec.storageClassName",
+            "spec.volumeAttributesClassName",
+            "spec.volumeMode",
+            "spec.volumeName",
+            "status",
+        ],
+        &[
+            column("Status", "string", computed(|pvc, _| phase_cell(pvc))),
+            column("Volume", "string", computed(|pvc, _| Value::from(text(&pvc["spec"], "volumeName")))),
+            column(
+                "Capacity",
+                "string",
+                computed(|pvc, _| cell_if_bound(pvc, text(&pvc["status"]["capacity"], "storage"))),
+            ),
+            column(
+                "Access Modes",
+                "string",
+                computed(|pvc, _| cell_if_bound(pvc, &access_modes(&pvc["status"]["accessModes"]))),
+            ),
+            column(
+                "StorageClass",
+                "string",
+                computed(|pvc, _| Value::from(text(&pvc["spec"], "storageClassName"))),
+            ),
+            column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
+            column("Age", "string", Cell::Age),
+            wide_column("VolumeMode", "string", computed(|pvc, _| volume_mode_cell(&pvc["spec"]))),
+        ],
+    )
 }
 
 fn cell_if_bound(pvc: &Value, value: &str) -> Value {
@@ -63,30 +73,42 @@ fn phase_cell(object: &Value) -> Value {
 }
 
 pub(crate) fn volume_table() -> Vec<Column> {
-    columns(&[
-        column(
-            "Capacity",
-            "string",
-            computed(|volume, _| Value::from(text(&volume["spec"]["capacity"], "storage"))),
-        ),
-        column(
-            "Access Modes",
-            "string",
-            computed(|volume, _| Value::from(access_modes(&volume["spec"]["accessModes"]))),
-        ),
-        column("Reclaim Policy", "string", Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
-        column("Status", "string", computed(|volume, _| phase_cell(volume))),
-        column("Claim", "string", computed(claim_cell)),
-        column(
-            "StorageClass",
-            "string",
-            computed(|volume, _| Value::from(text(&volume["spec"], "storageClassName"))),
-        ),
-        column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
-        column("Reason", "string", computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
-        column("Age", "string", Cell::Age),
-        wide_column("VolumeMode", "string", computed(|volume, _| volume_mode_cell(&volume["spec"]))),
-    ])
+    columns_reading(
+        &[
+            "metadata.deletionTimestamp",
+            "spec.accessModes",
+            "spec.capacity",
+            "spec.claimRef",
+            "spec.storageClassName",
+            "spec.volumeAttributesClassName",
+            "spec.volumeMode",
+            "status",
+        ],
+        &[
+            column(
+                "Capacity",
+                "string",
+                computed(|volume, _| Value::from(text(&volume["spec"]["capacity"], "storage"))),
+            ),
+            column(
+                "Access Modes",
+                "string",
+                computed(|volume, _| Value::from(access_modes(&volume["spec"]["accessModes"]))),
+            ),
+            column("Reclaim Policy", "string", Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
+            column("Status", "string", computed(|volume, _| phase_cell(volume))),
+            column("Claim", "string", computed(claim_cell)),
+            column(
+                "StorageClass",
+                "string",
+                computed(|volume, _| Value::from(text(&volume["spec"], "storageClassName"))),
+            ),
+            column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
+            column("Reason", "string", computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
+            column("Age", "string", Cell::Age),
+            wide_column("VolumeMode", "string", computed(|volume, _| volume_mode_cell(&volume["spec"]))),
+        ],
+    )
 }
 
 fn claim_cell(volume: &Value, _: jiff::Timestamp) -> Value {

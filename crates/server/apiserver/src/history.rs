@@ -43,7 +43,7 @@ pub struct ObjectChange {
 pub enum HistoryScope {
     /// All changes of the object with this key in the store.
     Object(String),
-    /// The deletions of the objects whose keys have this prefix.
+    /// The deletions of the objects whose keys have this prefix, which ends with a slash.
     DeletionsBelow(String),
 }
 
@@ -93,7 +93,7 @@ pub struct Extent {
 
 /// Finds out at which revisions a user had the permission that a query needs.
 pub trait PastAccess: Debug + Send + Sync {
-    /// Whether the changes of the object with this key in the store are evidence.
+    /// Whether the changes of the object with this key in the store are evidence. Its name, after the last slash, does not matter.
     fn depends_on(&self, key: &[u8]) -> bool;
 
     /// `changes` are those that it depends on and those in the query's scope, in any order.

@@ -5,6 +5,7 @@
 //! the new state. Integers are little-endian. After damage, reading resumes at the next marker with a valid checksum.
 
 use std::io;
+use std::ops::Range;
 
 use apiserver::history::ObjectChange;
 use bytes::{Buf, BufMut, Bytes};
@@ -184,6 +185,12 @@ fn take_bytes(body: &mut Bytes, length: u32) -> Option<Bytes> {
 }
 
 impl SealedRecord<'_> {
+    /// Where it is in the file that it was parsed from.
+    pub(crate) fn range_in(&self, file: &[u8]) -> Range<usize> {
+        let start = self.encoded.as_ptr().addr() - file.as_ptr().addr();
+        start..start + self.encoded.len()
+    }
+
     /// Decrypts the change; `None` if it has another key.
     pub fn open(&self, data_key: &DataKey) -> Option<ObjectChange> {
         let key = String::from_utf8(self.key.to_vec()).ok()?;

@@ -1,9 +1,9 @@
 //! The server's side: queues changes, writes them in the background, and serves queries.
 //!
-//! Nothing here can fail or delay a write to the API. There is no index: a query reads the files, one query at a time.
+//! Nothing here can fail or delay a write to the API. One query reads the files at a time.
 
-use std::io::{self, ErrorKind, Read};
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -15,7 +15,6 @@ use apiserver::history::{
 };
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use offload::fs::File;
 use offload::{IoMutex, Mutex};
 use serde_json::json;
 use small_code::StableSort;
@@ -23,8 +22,9 @@ use store::{DataKey, Store};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
 
+use crate::index::{Excerpt, Index, Wanted};
 use crate::pages::{PAGE_BYTES, PAGE_CHANGES};
-use crate::segments::{self, Limits, SegmentWriter};
+use crate::segments::{self, Limits, Segment, SegmentWriter};
 use crate::{erase, record};
 
 /// Changes are collected for so long, or until they have so many bytes.
@@ -36,8 +36,6 @@ const MAX_QUEUE_BYTES: usize = 16 << 20;
 const WRITE_BYTES: usize = 128 << 10;
 const KEY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// The limit on a file that is read; those that were written here are much smaller.
-const MAX_FILE_BYTES: u64 = 32 << 20;
 
 /// The history of one server.
 pub struct Recorder {
@@ -58,6 +56,7 @@ struct State {
     clock: Clock,
     queue: Mutex<Queue>,
     writer: IoMutex<SegmentWriter>,
+    index: Index,
 }
 
 #[derive(Default)]
@@ -77,7 +76,15 @@ impl Recorder {
     pub fn new(directory: PathBuf, limits: Limits, is_shared: bool, clock: Clock) -> Recorder {
         let writer = IoMutex::new(SegmentWriter::new(directory.clone(), limits));
         Recorder {
-            state: Arc::new(State { directory, limits, is_shared, clock, queue: Mutex::default(), writer }),
+            state: Arc::new(State {
+                directory,
+                limits,
+                is_shared,
+                clock,
+                queue: Mutex::default(),
+                writer,
+                index: Index::default(),
+            }),
             store: OnceLock::new(),
             key: OnceCell::new(),
             queued: Notify::new(),
@@ -226,6 +233,8 @@ impl State {
     fn flush(&self, key: Option<&DataKey>, close: bool) -> io::Result<()> {
         let mut writer = self.writer.lock();
         let now = self.clock.now().as_second();
+        self.index.expire(now);
+
         let mut outcome = Ok(());
         if let Some(key) = key {
             let Queue { changes, dropped, .. } = std::mem::take(&mut *self.queue.lock());
@@ -267,16 +276,26 @@ impl State {
         Ok(queued + erase::erase_object(&self.directory, key)?)
     }
 
+    fn read_segment<'a>(
+        &self,
+        segment: &Segment,
+        wanted: &Wanted<'_>,
+        buffer: &'a mut Vec<u8>,
+    ) -> Excerpt<'a> {
+        self.index.read(&segment.path, wanted, self.clock.now().as_second(), buffer)
+    }
+
     /// Which changes were made while the user had access.
     fn access_filter(&self, key: &DataKey, query: &HistoryQuery) -> io::Result<ChangeFilter> {
         let Some(access) = &query.past_access else { return Ok(Box::new(|_| true)) };
 
+        let wanted = Wanted {
+            key: object_of(&query.scope),
+            directories: &|directory| access.depends_on(directory) || is_in_scope(directory, &query.scope),
+        };
         let mut file = Vec::new();
         let mut evidence = segments::list(&self.directory)?.into_iter().flat_map(|segment| {
-            if !read_segment(&segment.path, &mut file) {
-                tracing::warn!(path = %segment.path.display(), "failed to read a file of the history");
-            }
-            let mut records = record::parse(&file).records;
+            let mut records = self.read_segment(&segment, &wanted, &mut file).content.records;
             records.retain(|record| access.depends_on(record.key) || is_in_scope(record.key, &query.scope));
             records.iter().filter_map(|record| record.open(key)).collect::<Vec<_>>()
         });
@@ -296,13 +315,10 @@ impl State {
     /// damaged record can hide changes, but never show those of an earlier namespace.
     fn first_revision_of(&self, namespace: &CurrentNamespace, key: &DataKey) -> io::Result<u64> {
         let mut first = namespace.existed_at;
+        let wanted = Wanted { key: Some(&namespace.key), directories: &|_| false };
         let mut file = Vec::new();
         for segment in segments::list(&self.directory)?.iter().rev() {
-            if !read_segment(&segment.path, &mut file) {
-                tracing::warn!(path = %segment.path.display(), "failed to read a file of the history");
-            }
-
-            let records = record::parse(&file).records.into_iter();
+            let records = self.read_segment(segment, &wanted, &mut file).content.records.into_iter();
             let own = records.filter(|record| record.key == namespace.key.as_bytes());
             for change in own.filter_map(|record| record.open(key)) {
                 let is_own = change.after.is_some_and(|object| has_uid(&object, &namespace.uid));
@@ -328,16 +344,18 @@ impl State {
         let mut access_filter = None;
         let mut hides_changes = false;
 
+        let wanted = Wanted {
+            key: object_of(&query.scope),
+            directories: &|directory| is_in_scope(directory, &query.scope),
+        };
         let mut out = br#"{"kind":"History","items":["#.to_vec();
         let mut file = Vec::new();
         let mut count = 0;
         let mut last_revision = 0;
         let mut continue_token = None;
         'files: for segment in segments::list(&self.directory)?.iter().rev() {
-            is_complete &= read_segment(&segment.path, &mut file);
-            let mut content = record::parse(&file);
+            let Excerpt { mut content, newest } = self.read_segment(segment, &wanted, &mut file);
             is_complete &= !content.is_damaged;
-            let newest = content.records.iter().map(|record| record.revision).max();
             if newest.is_some_and(|newest| newest <= above_revision) {
                 break;
             }
@@ -397,13 +415,10 @@ fn is_in_scope(key: &[u8], scope: &HistoryScope) -> bool {
     }
 }
 
-/// Replaces the content of `buffer` with that of a file. Returns whether nothing is missing.
-fn read_segment(path: &Path, buffer: &mut Vec<u8>) -> bool {
-    buffer.clear();
-    match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(buffer)) {
-        Ok(_) => true,
-        // A file that is gone has just expired.
-        Err(error) => error.kind() == ErrorKind::NotFound,
+fn object_of(scope: &HistoryScope) -> Option<&str> {
+    match scope {
+        HistoryScope::Object(key) => Some(key),
+        HistoryScope::DeletionsBelow(_) => None,
     }
 }
 

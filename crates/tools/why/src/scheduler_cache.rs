@@ -1,5 +1,9 @@
 //! The scheduler's view of a snapshot, on which its own filters run.
 
+use std::sync::Arc;
+
+use api_client::ObjectKey;
+use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use scheduler::cache::SchedulerCache;
@@ -7,7 +11,27 @@ use scheduler::trial::{self, Listed};
 
 use crate::snapshot::ClusterSnapshot;
 
-pub fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
+/// Building a cache takes every pod of the cluster, so one serves the waiting pods of all namespaces.
+#[derive(Clone, Debug, Default)]
+pub struct SharedCache(Arc<Mutex<Option<SchedulerCache>>>);
+
+impl SharedCache {
+    /// The cache for a pod of this snapshot. It is built anew unless it was put back.
+    pub(crate) fn take(&self, snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
+        let Some(mut cache) = self.0.lock().take() else { return build_cache(snapshot) };
+        for claim in &snapshot.claims {
+            cache.volumes_mut().set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
+        }
+        Ok(cache)
+    }
+
+    /// It must have the pods with which it was taken.
+    pub(crate) fn put_back(&self, cache: SchedulerCache) {
+        *self.0.lock() = Some(cache);
+    }
+}
+
+fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
     let ClusterSnapshot { nodes, namespaces, claims, volumes, classes, .. } = snapshot;
     let mut cache = Listed { nodes, namespaces, claims, volumes, classes }.to_cache();
     snapshot.dra.load(&mut cache.dra);
@@ -18,4 +42,37 @@ pub fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCa
         }
     }
     Ok(cache)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::scheduling;
+    use crate::snapshot::decode_as;
+
+    #[test]
+    fn the_waiting_pods_of_all_namespaces_are_tried_on_one_cache() {
+        let pod = |namespace| {
+            let spec = json!({"containers": [], "nodeSelector": {"disk": "none"}});
+            Arc::new(
+                decode_as(&json!({"metadata": {"name": "p", "namespace": namespace}, "spec": spec}))
+                    .expect("a pod"),
+            )
+        };
+        let node = decode_as(&json!({"metadata": {"name": "n"}})).expect("a node");
+        let mut cluster = ClusterSnapshot {
+            pods: vec![pod("a"), pod("b")],
+            nodes: vec![Arc::new(node)],
+            ..Default::default()
+        };
+
+        let snapshots = cluster.split_by_namespace();
+        for snapshot in snapshots.values() {
+            assert_eq!(scheduling::causes(snapshot, &snapshot.pods[0]).len(), 1);
+        }
+        let first = &snapshots["a"];
+        assert_eq!(first.scheduler.take(first).expect("a cache").cycle(), 2);
+    }
 }

@@ -16,7 +16,6 @@ use scheduler::reject::{PodConflict, Reject};
 use crate::explanation::{Cause, merge_causes};
 use crate::local_volumes::stranded;
 use crate::remedy::{self, Effect, Verb};
-use crate::scheduler_cache::build_cache;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
@@ -92,22 +91,33 @@ fn required_terms(pod: &PodSubject<'_>, kind: &str) -> Vec<Cause> {
 
 /// Why each node rejects the pod, grouped by reason. Empty if any node is feasible.
 fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<Cause>> {
-    let mut cache = build_cache(snapshot)?;
     let pending = PendingPod::of(Arc::new(pod.try_into()?), Arc::new(Profile::new(NAME)));
     if resource_claims::may_need_devices(pod) && snapshot.dra.is_partial {
         // The scheduler's own message is more reliable.
         return Ok(Vec::new());
     }
 
+    let mut cache = snapshot.scheduler.take(snapshot)?;
     cache.begin_cycle(&pending);
-    let refused = decide::rejected_nodes(&cache, &pending);
+    let causes = explain_rejections(snapshot, pod, &cache, &pending);
+    snapshot.scheduler.put_back(cache);
+    Ok(causes)
+}
+
+fn explain_rejections(
+    snapshot: &ClusterSnapshot,
+    pod: &Pod,
+    cache: &SchedulerCache,
+    pending: &PendingPod,
+) -> Vec<Cause> {
+    let refused = decide::rejected_nodes(cache, pending);
     if refused.len() < snapshot.nodes.len() {
-        return Ok(Vec::new());
+        return Vec::new();
     }
 
     let mut groups: BTreeMap<String, (Vec<usize>, Reject)> = BTreeMap::new();
     for (slot, reject) in refused {
-        let reason = grouping_key(&cache, slot, &pending, &reject);
+        let reason = grouping_key(cache, slot, pending, &reject);
         let (slots, _) = groups.entry(reason).or_insert_with(|| (Vec::new(), reject));
         slots.push(slot);
     }
@@ -115,14 +125,14 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
     let mut causes = Vec::new();
     for (slots, reject) in groups.into_values() {
         let names: Vec<&str> = slots.iter().map(|slot| cache.node_name(*slot)).collect();
-        let taint = untolerated_taint(&cache, slots[0], &pending);
+        let taint = untolerated_taint(cache, slots[0], pending);
 
-        let mut cause = explain_rejection(&cache, &slots, &pending, &reject);
+        let mut cause = explain_rejection(cache, &slots, pending, &reject);
         cause.because.extend(underlying_causes(snapshot, pod, &names, &reject, &taint));
         cause.objects = names.iter().map(|name| text!("Node {}", name)).collect();
         causes.push(cause);
     }
-    Ok(causes)
+    causes
 }
 
 /// The objects behind the rejection of these nodes.

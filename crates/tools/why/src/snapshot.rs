@@ -24,6 +24,7 @@ use serde_json::Value;
 use crate::event_log::EventLog;
 use crate::evidence::Evidence;
 use crate::node_state;
+use crate::scheduler_cache::SharedCache;
 use crate::text::{Quoted, Text};
 use crate::unseen::Unseen;
 
@@ -66,6 +67,8 @@ pub struct ClusterSnapshot {
     pub dra: DraView,
     /// NetworkPolicies and what they refer to.
     pub network: NetworkView,
+    /// The scheduler's view of these objects.
+    pub scheduler: SharedCache,
     /// What rules read on demand.
     pub evidence: Arc<Evidence>,
     /// When it was read.
@@ -275,6 +278,7 @@ impl ClusterSnapshot {
             if snapshot.has_waiting_pods() {
                 snapshot.namespaces.clone_from(&self.namespaces);
                 snapshot.dra.clone_from(&self.dra);
+                snapshot.scheduler.clone_from(&self.scheduler);
                 let others =
                     everywhere.iter().filter(|pod| pod.metadata.namespace.as_ref() != Some(namespace));
                 snapshot.others = others.chain(&self.others).cloned().collect();

@@ -11,8 +11,8 @@ use scheduler::trial::{self, Newcomer};
 use small_code::StableSort as _;
 
 use super::{name, namespace};
+use crate::node_state;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, owned_by, pvc_named, uses_pvc};
-use crate::{node_state, scheduler_cache};
 
 /// A healthy node other than `from` that could hold the volume, and run its pods if those are known.
 pub fn choose<'a>(
@@ -39,10 +39,8 @@ pub fn choose<'a>(
         return candidates.into_iter().find(|node| !has_hard_taint(node)).map(node_name);
     };
 
-    let mut cache = scheduler_cache::build_cache(snapshot).ok()?;
-    for pod in &users {
-        cache.remove_pod(&ObjectKey::of(*pod));
-    }
+    let leaving: Vec<PartialPod> =
+        users.iter().map(|pod| PartialPod::try_from(*pod).ok()).collect::<Option<_>>()?;
     // Further replicas that wait may never have fitted.
     users.retain(|pod| {
         std::ptr::eq(*pod, first) || (status::is_active(*pod) && !status::node_name(*pod).is_empty())
@@ -64,7 +62,17 @@ pub fn choose<'a>(
 
     let mut names = Vec::from_iter(candidates.into_iter().map(node_name));
     names.stable_sort_by_key(|name| (!homes.iter().any(|home| home == name), *name));
-    names.into_iter().find(|name| trial::fit_together(&mut cache, &successors, name).is_ok())
+
+    let mut cache = snapshot.scheduler.take(snapshot).ok()?;
+    for pod in &leaving {
+        cache.remove_pod(&ObjectKey::of(pod));
+    }
+    let chosen = names.into_iter().find(|name| trial::fit_together(&mut cache, &successors, name).is_ok());
+    for pod in &leaving {
+        trial::add_pod(&mut cache, pod);
+    }
+    snapshot.scheduler.put_back(cache);
+    chosen
 }
 
 /// The pod once more, with a node only if its owner's template names one.

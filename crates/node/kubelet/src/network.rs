@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use api_client::informer::{Change, Informer};
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Node;
@@ -165,6 +166,24 @@ pub fn configured_subnets(directory: &Path) -> Vec<ipnet::IpNet> {
     let config = read(directory);
     let ranges = config["plugins"][0]["ipam"]["ranges"].array_or_empty().iter();
     ranges.filter_map(|range| range[0]["subnet"].as_str()?.parse().ok()).collect()
+}
+
+/// The path of the namespace that has a sandbox's end of its veth pair, from the JSON of its verbose status.
+pub fn namespace_of_sandbox(details: &Value) -> anyhow::Result<String> {
+    // A sandbox may have no process. That of a runtime with its own kernel, such as gVisor or Kata, need not be in that namespace.
+    let namespaces = details["runtimeSpec"]["linux"]["namespaces"].array_or_empty();
+    let named = namespaces.iter().find(|namespace| namespace["type"] == "network");
+    if let Some(path) = named.and_then(|namespace| namespace["path"].as_str())
+        && Path::new(path).is_present()
+    {
+        return Ok(path.to_owned());
+    }
+
+    let pid = details["pid"].as_u64().filter(|pid| *pid > 0);
+    Ok(format!(
+        "/proc/{}/ns/net",
+        pid.context("the runtime names neither the sandbox's network namespace nor its process")?
+    ))
 }
 
 /// Whether Skiff's network has given this address to a sandbox. `addresses` is the IPAM data directory.

@@ -7,7 +7,6 @@ mod primary;
 mod socket;
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsFd;
 use std::{fmt, io};
 
 use ipnet::IpNet;
@@ -15,7 +14,6 @@ use offload::fs::File;
 use rtnetlink::packet_route::link::InfoVxlan;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 pub use bridge::{PodBridge, PodPort, PortOwner, Repair, mac_of};
 pub use change::{BridgedVeth, Change, PROTOCOL_BOOT};
@@ -274,14 +272,7 @@ pub async fn apply(changes: impl Into<Vec<Change>>) -> Result<(), LinkError> {
 
 /// Runs `work` in a network namespace and waits for it. The sockets that it opens stay in that namespace.
 pub fn in_namespace<T: Send>(namespace: &File, work: impl FnOnce() -> T + Send) -> io::Result<T> {
-    // A thread of its own, so that no other work runs in that namespace.
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || -> io::Result<T> {
-            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?;
-            Ok(work())
-        })?;
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    crate::namespaces::on_own_thread(|thread| thread.enter(namespace).map(|()| work()))?
 }
 
 /// Like [`apply`], in the network namespace of a process.

@@ -148,17 +148,23 @@ impl Socket {
 
     /// Passes queued messages to `each` until it returns false.
     fn receive(&self, mut each: impl FnMut(&Message<'_>) -> bool) -> io::Result<()> {
-        let mut buffer = vec![0; 1 << 17];
+        // Not zeroed: most responses fill a small part of it.
+        let mut buffer = Vec::with_capacity(1 << 17);
         loop {
-            let length = match rustix::net::recv(&self.fd, &mut buffer, RecvFlags::DONTWAIT) {
-                Ok((length, _)) => length,
+            buffer.clear();
+            match rustix::net::recv(
+                &self.fd,
+                rustix::buffer::spare_capacity(&mut buffer),
+                RecvFlags::DONTWAIT,
+            ) {
+                Ok(_) => {}
                 Err(rustix::io::Errno::AGAIN) => return Ok(()),
                 Err(error) => return Err(error.into()),
-            };
+            }
 
             // The rest of the datagram is passed on too.
             let mut wanted = true;
-            for message in messages(&buffer[..length]) {
+            for message in messages(&buffer) {
                 wanted &= each(&message);
             }
             if !wanted {

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
-use self::netlink::{Connection, ElementChange, Monitor, TableEvent};
+use self::netlink::{Connection, ElementChange, Family, Monitor, TableEvent};
 use crate::ip_family::IpFamily;
 
 const MAX_OWN_PIDS: usize = 64;
@@ -102,6 +102,19 @@ impl NftProgram {
         if own_pids.len() > MAX_OWN_PIDS {
             own_pids.pop_front();
         }
+    }
+
+    /// Like [`Nft::change`], in a table of any family.
+    pub async fn change_in(
+        &self,
+        family: Family,
+        table: &str,
+        changes: Vec<ElementChange>,
+    ) -> Result<(), NftError> {
+        let connection = self.connection()?;
+        let table = table.to_owned();
+        let work = small_code::spawn_blocking(move || connection.change(family, &table, &changes));
+        work.await.map_err(|error| NftError::Elements(error.into()))?.map_err(NftError::Elements)
     }
 
     async fn run(&self, script: &str) -> Result<(), NftError> {
@@ -212,10 +225,7 @@ impl Nft for NftProgram {
         table: &str,
         changes: Vec<ElementChange>,
     ) -> Result<(), NftError> {
-        let connection = self.connection()?;
-        let table = table.to_owned();
-        let work = small_code::spawn_blocking(move || connection.change(family, &table, &changes));
-        work.await.map_err(|error| NftError::Elements(error.into()))?.map_err(NftError::Elements)
+        self.change_in(Family::Ip(family), table, changes).await
     }
 
     fn monitor(&self, tables: &[&str]) -> Result<mpsc::Receiver<()>, NftError> {

@@ -11,8 +11,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use host::links::{LinkError, PodBridge, PodPort, RouteSocket};
+use anyhow::{Context as _, Result};
+use host::links::{LinkError, PodBridge, PortOwner, RouteSocket};
+use host::nft::netlink::Family;
 use host::nft::{Nft, NftError, NftProgram};
 use offload::fs::File;
 use serde_json::Value;
@@ -58,6 +59,15 @@ struct Applied {
     lacks_bridge_family: bool,
 }
 
+impl Applied {
+    /// Whether the kernel has the table for this bridge, and nothing of this port in it.
+    fn can_add(&self, bridge: &PodBridge, port: &str) -> bool {
+        let has_table = !self.owners.is_empty() && !self.is_stale && !self.lacks_bridge_family;
+        let has_same_subnets = self.bridge.as_ref().is_some_and(|last| last.gateways == bridge.gateways);
+        has_table && has_same_subnets && !self.owners.contains_key(port)
+    }
+}
+
 impl PortGuard {
     pub fn new(paths: Paths, runtime: Arc<dyn Runtime>, origin: RuntimeOrigin, tasks: TaskTracker) -> Self {
         Self {
@@ -94,7 +104,7 @@ impl PortGuard {
 
         let description = describe_sandbox(self.runtime.as_ref(), sandbox).await?;
         match self.record_owner(&bridge, sandbox, description, ips).await {
-            Ok(()) => self.sync(&bridge).await,
+            Ok((port, owner)) => self.add_port(&bridge, port, owner).await,
             Err(error) if self.origin == RuntimeOrigin::External => {
                 tracing::warn!(
                     sandbox,
@@ -119,17 +129,36 @@ impl PortGuard {
         sandbox: &str,
         description: Option<String>,
         ips: &[String],
-    ) -> Result<()> {
+    ) -> Result<(String, PortOwner)> {
         let namespace = open_described_namespace(description)?;
         let addresses: Vec<IpAddr> = ips.iter().filter_map(|ip| ip.parse().ok()).collect();
         let id = sandbox.to_owned();
         let _lock = self.lock_aliases().await;
         let recording =
             on_bridge(bridge, move |bridge, socket| bridge.record_owner(socket, &namespace, &id, &addresses));
-        if recording.await? == PodPort::Deleted {
-            bail!("the sandbox has no port on the bridge {BRIDGE}");
+        recording.await?.with_context(|| format!("the sandbox has no port on the bridge {BRIDGE}"))
+    }
+
+    /// Adds one port to the tables. Running `nft` would cost each start as much as the node has pods and Services.
+    async fn add_port(&self, bridge: &PodBridge, port: String, owner: PortOwner) -> Result<()> {
+        let mut applied = self.applied.lock().await;
+        if applied.can_add(bridge, &port)
+            && let Some(elements) = rules::elements_of_port(&port, &owner)
+        {
+            match self.nft.change_in(Family::Bridge, TABLE, elements).await {
+                Ok(()) => {
+                    applied.owners.insert(port, owner);
+                    return Ok(());
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "failed to add a port to {TABLE}; loading the tables again");
+                    applied.is_stale = true;
+                }
+            }
         }
-        Ok(())
+
+        drop(applied);
+        self.sync(bridge).await
     }
 
     async fn is_bound(&self, sandbox: &str) -> bool {
@@ -225,15 +254,6 @@ async fn describe_sandbox(runtime: &dyn Runtime, sandbox: &str) -> Result<Option
 
 fn open_described_namespace(description: Option<String>) -> Result<File> {
     let details: Value = serde_json::from_str(&description.context("the runtime describes no sandbox")?)?;
-
-    // The process of a runtime with its own kernel, such as gVisor or Kata, need not be in that namespace.
-    let namespaces = details["runtimeSpec"]["linux"]["namespaces"].as_array().into_iter().flatten();
-    let named = namespaces
-        .filter(|namespace| namespace["type"] == "network")
-        .find_map(|namespace| namespace["path"].as_str());
-    let path = match named {
-        Some(path) => path.to_owned(),
-        None => format!("/proc/{}/ns/net", details["pid"].as_u64().context("the sandbox has no process")?),
-    };
+    let path = network::namespace_of_sandbox(&details)?;
     File::open(&path).with_context(|| format!("cannot open the sandbox's network namespace {path}"))
 }

@@ -212,34 +212,42 @@ impl PodBridge {
 
     /// Makes the bridge pass its packets through the IP hooks, if it exists. The bridge plugin creates it without that. Blocks.
     pub fn ensure_filtered(&self, socket: &RouteSocket) -> Result<(), LinkError> {
-        self.filter(socket, &socket.links()?)
+        self.filter(socket, socket.link_named(&self.name)?.as_slice())
     }
 
     /// Records the owner of the port that leads into a sandbox's network namespace. A port keeps its first owner, which was
-    /// recorded before any container could change that namespace. Blocks.
+    /// recorded before any container could change that namespace. Returns the port's name and its owner, if it has a
+    /// port. Blocks.
     pub fn record_owner(
         &self,
         socket: &RouteSocket,
         namespace: &File,
         sandbox: &str,
         addresses: &[IpAddr],
-    ) -> Result<PodPort, LinkError> {
+    ) -> Result<Option<(String, PortOwner)>, LinkError> {
+        // Listing the host's links would cost each start as much as the node has pods.
         let pod_links = links_in(namespace)?;
-        let links = socket.links()?;
+        let mut links = Vec::from_iter(socket.link_named(&self.name)?);
+        for peer in pod_links.iter().filter_map(|interface| interface.peer).filter(|peer| *peer != 0) {
+            links.extend(socket.link_at(peer)?);
+        }
+
         for port in self.ports(&links) {
             let Some(interface) = pod_links.iter().find(|interface| are_pair(port, interface)) else {
                 continue;
             };
             let Some(mac) = interface.mac else { continue };
-            if PortOwner::from_alias(&port.alias).is_none() {
-                let owner = PortOwner { sandbox: sandbox.to_owned(), mac, addresses: addresses.to_vec() };
-                let mtu = self.marked_mtu(port).unwrap_or(port.mtu);
-                let alias = format!("{}{mtu}{}", self.mark_prefix(), owner.to_suffix());
-                socket.apply(&[Change::SetAlias(port.name.clone(), alias)])?;
+            if let Some(first) = PortOwner::from_alias(&port.alias) {
+                return Ok(Some((port.name.clone(), first)));
             }
-            return Ok(PodPort::Present);
+
+            let owner = PortOwner { sandbox: sandbox.to_owned(), mac, addresses: addresses.to_vec() };
+            let mtu = self.marked_mtu(port).unwrap_or(port.mtu);
+            let alias = format!("{}{mtu}{}", self.mark_prefix(), owner.to_suffix());
+            socket.apply(&[Change::SetAlias(port.name.clone(), alias)])?;
+            return Ok(Some((port.name.clone(), owner)));
         }
-        Ok(PodPort::Deleted)
+        Ok(None)
     }
 
     /// The recorded owners, by the names of their ports. Blocks.

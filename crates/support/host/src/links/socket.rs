@@ -11,7 +11,7 @@ use rtnetlink::packet_core::{
 };
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage, AddressScope};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoVxlan, LinkAttribute, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
+    InfoData, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkHeader, LinkInfo, LinkMessage,
 };
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
@@ -153,13 +153,30 @@ impl RouteSocket {
 
     /// Whether a link passes packets. The kernel notices a carrier a moment after the link is brought up.
     pub fn is_running(&self, name: &str) -> Result<bool, LinkError> {
-        let mut request = LinkMessage::default();
-        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
-        let request = encode(&Message::GetLink(request), NLM_F_ACK);
+        let failed = LinkError::during("read the state of a link");
+        Ok(self.link_named(name)?.ok_or_else(|| failed(Errno::NODEV.into()))?.is_running)
+    }
 
-        let headers = self.0.dump(&request, |message| LinkHeader::parse(message.body).ok());
-        let headers = headers.map_err(LinkError::during("read the state of a link"))?;
-        Ok(headers.iter().any(|header| header.flags.contains(LinkFlags::Running)))
+    pub(crate) fn link_named(&self, name: &str) -> Result<Option<LinkDetails>, LinkError> {
+        let mut request = link_request();
+        request.attributes.push(LinkAttribute::IfName(name.to_owned()));
+        self.one_link(request)
+    }
+
+    pub(crate) fn link_at(&self, index: u32) -> Result<Option<LinkDetails>, LinkError> {
+        let mut request = link_request();
+        request.header.index = index;
+        self.one_link(request)
+    }
+
+    fn one_link(&self, request: LinkMessage) -> Result<Option<LinkDetails>, LinkError> {
+        let failed = LinkError::during("read the state of a link");
+        let request = encode(&Message::GetLink(request), NLM_F_ACK);
+        match self.0.dump(&request, |message| Some(decode_link(message.body))) {
+            Ok(mut found) => found.pop().transpose().map_err(|error| failed(io::Error::other(error))),
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NODEV) => Ok(None),
+            Err(error) => Err(failed(error)),
+        }
     }
 
     /// The names of the links that are set up, with or without a carrier.
@@ -168,7 +185,7 @@ impl RouteSocket {
     }
 
     pub(crate) fn links(&self) -> Result<Vec<LinkDetails>, LinkError> {
-        let request = Message::GetLink(LinkMessage::default());
+        let request = Message::GetLink(link_request());
         self.dump("list links", &request, &[AddressFamily::Unspec], decode_link)
     }
 
@@ -250,6 +267,13 @@ impl RouteSocket {
             self.dump("list FDB entries", &request, &[AddressFamily::Bridge], NeighbourMessage::parse)?;
         Ok(all.iter().filter_map(|entry| decode_neighbour(entry, link)).collect())
     }
+}
+
+/// Without IPv6's statistics, which the kernel would add up over all CPUs for each link.
+fn link_request() -> LinkMessage {
+    let mut request = LinkMessage::default();
+    request.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    request
 }
 
 fn encode(message: &Message, flags: u16) -> Vec<u8> {

@@ -15,6 +15,24 @@ use crate::netlink::{
     put_attribute, put_string,
 };
 
+/// The family of a table.
+#[derive(Clone, Copy, Debug)]
+pub enum Family {
+    /// `ip` or `ip6`.
+    Ip(IpFamily),
+    /// `bridge`.
+    Bridge,
+}
+
+impl Family {
+    fn number(self) -> u8 {
+        match self {
+            Self::Ip(family) => family.select(IPV4, IPV6),
+            Self::Bridge => BRIDGE,
+        }
+    }
+}
+
 /// A change to an element of a map or set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ElementChange {
@@ -95,7 +113,7 @@ impl Connection {
     }
 
     /// Changes elements of a table in order, in one transaction. Blocks while the kernel works.
-    pub fn change(&self, family: IpFamily, table: &str, changes: &[ElementChange]) -> io::Result<()> {
+    pub fn change(&self, family: Family, table: &str, changes: &[ElementChange]) -> io::Result<()> {
         let (batch, last) = encode_batch(family, table, changes);
         self.0.send(&batch)?;
         self.0.read_acknowledgements(last).map_err(|refused| refused.source)
@@ -103,7 +121,7 @@ impl Connection {
 }
 
 /// The messages of a transaction, and the last sequence number that is acknowledged.
-fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
+fn encode_batch(family: Family, table: &str, changes: &[ElementChange]) -> (Vec<u8>, u32) {
     let mut batch = Vec::with_capacity(changes.len() * 96 + 64);
     let mut sequence = 0;
     put_nft_message(&mut batch, BATCH_BEGIN, NLM_F_REQUEST, sequence, 0, SUBSYSTEM, |_| {});
@@ -115,7 +133,7 @@ fn encode_batch(family: IpFamily, table: &str, changes: &[ElementChange]) -> (Ve
             _ => (NEW_ELEMENTS, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE),
         };
         sequence += 1;
-        put_nft_message(&mut batch, kind, flags, sequence, family.select(IPV4, IPV6), 0, |out| {
+        put_nft_message(&mut batch, kind, flags, sequence, family.number(), 0, |out| {
             put_attribute(out, NFTA_SET_ELEM_LIST_TABLE, |out| put_string(out, table));
             put_attribute(out, NFTA_SET_ELEM_LIST_SET, |out| put_string(out, &group[0].map));
             put_attribute(out, NFTA_SET_ELEM_LIST_ELEMENTS | NLA_F_NESTED, |out| {
@@ -265,7 +283,7 @@ mod tests {
             change: if number < 10 { Change::Delete } else { Change::Verdict(Verdict::Goto("c".repeat(60))) },
         };
         let changes: Vec<_> = (0..800).map(change).collect();
-        let (bytes, last) = encode_batch(IpFamily::V4, "proxy", &changes);
+        let (bytes, last) = encode_batch(Family::Ip(IpFamily::V4), "proxy", &changes);
         let kinds: Vec<u16> = messages(&bytes).map(|message| message.kind).collect();
         let new = NEW_ELEMENTS;
         let delete = DELETE_ELEMENTS;

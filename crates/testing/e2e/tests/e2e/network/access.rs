@@ -217,6 +217,24 @@ fn later_networks_are_forwarded(cluster: &Cluster) {
     cluster.inside("iptables -t nat -D POSTROUTING -s 192.0.2.0/24 -j MASQUERADE");
 }
 
+/// Without IPv6 that takes no `nft`, whose listing therefore checks Skiff's own encoding of the elements.
+fn a_further_pod_joins_the_sets_of_bound_ports(cluster: &Cluster) {
+    cluster.apply(&pod_on("skiff-node", "further", ""));
+    cluster.api().wait_until_all_ready::<Pod>();
+
+    let address = addresses(cluster, "pod further", ".status.podIPs[*].ip").remove(0);
+    let link = cluster.inside(&format!("ip -oneline link show | grep ' {address}$'"));
+    let port = link.split([' ', '@']).nth(1).expect("a name");
+    let mac = link.split(' ').nth_back(1).expect("its owner's MAC address");
+
+    let own_mac = format!("\"{port}\" . {mac}");
+    let own_ip = format!("\"{port}\" . {address}");
+    for (set, element) in [("ports", port), ("macs", mac), ("own-macs", &own_mac), ("own-ip", &own_ip)] {
+        let listed = cluster.inside(&format!("nft list set bridge skiff-pod-addresses {set}"));
+        assert!(listed.contains(element), "{element}: {listed}");
+    }
+}
+
 #[test]
 fn direct_routes_admit_nodes_at_any_address_and_a_router_stays_one() {
     let cluster = Cluster::machine("access-direct", Form::Server);
@@ -236,6 +254,7 @@ fn direct_routes_admit_nodes_at_any_address_and_a_router_stays_one() {
     join(&cluster, &worker, "172.30.0.4");
     cluster.apply(&[SERVICE, &pod_on("skiff-node", "web", "")].concat());
     cluster.api().wait_until_all_ready::<Pod>();
+    a_further_pod_joins_the_sets_of_bound_ports(&cluster);
 
     let private = unpublished(&cluster);
     let node_ports = endpoints(&[NODE, "172.30.0.4"].map(String::from), 30080);

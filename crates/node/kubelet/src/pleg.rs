@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
+use crate::lifecycle::{RuntimePod, State};
 use crate::metrics::{PLEG_LAST_SEEN, PLEG_RELIST_DURATION, PLEG_RELIST_INTERVAL};
 use crate::runtime::{POD_UID, Runtime, RuntimeEvent};
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -92,6 +93,23 @@ impl ListedState {
         match self {
             Self::Sandbox(state) => state == cri::messages::PodSandboxState::SandboxNotready as i32,
             Self::Container(state) => state == cri::messages::ContainerState::ContainerExited as i32,
+        }
+    }
+
+    /// A worker looks at its pod after each of its own starts, and need not do so again.
+    fn is_start_seen(self, id: &str, seen: &RuntimePod) -> bool {
+        match self {
+            Self::Sandbox(state) => {
+                state == cri::messages::PodSandboxState::SandboxReady as i32
+                    && seen.sandboxes.iter().any(|sandbox| sandbox.id == id && sandbox.ready)
+            }
+            Self::Container(state) => {
+                state == cri::messages::ContainerState::ContainerRunning as i32
+                    && seen
+                        .containers
+                        .iter()
+                        .any(|container| container.id == id && container.state == State::Running)
+            }
         }
     }
 }
@@ -235,7 +253,12 @@ async fn relist(runtime: &dyn Runtime, output: &PlegOutput, known: &mut States) 
 
     let mut changed_pods = BTreeSet::new();
     for (id, listed) in &current {
-        if known.get(id) != Some(listed) {
+        if known.get(id) != Some(listed)
+            && !output
+                .workers
+                .observed_by_uid(&listed.pod_uid)
+                .is_some_and(|pod| listed.state.is_start_seen(id, &pod))
+        {
             changed_pods.insert(listed.pod_uid.clone());
         }
     }
@@ -273,6 +296,26 @@ mod tests {
         assert_eq!(next_urgent_event(&mut events).await, Some(RuntimeEvent::Started));
         assert_eq!(began.elapsed(), RELIST_INTERVAL);
         assert!(events.unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_a_start_that_the_worker_has_seen_wakes_no_worker() {
+        use cri::messages::PodSandboxState::{SandboxNotready, SandboxReady};
+
+        let created_at = jiff::Timestamp::UNIX_EPOCH;
+        let sandbox = crate::lifecycle::Sandbox {
+            id: "s".to_owned(),
+            ready: true,
+            attempt: 0,
+            created_at,
+            ips: Vec::new(),
+        };
+        let seen = RuntimePod { sandboxes: vec![sandbox], containers: Vec::new() };
+
+        assert!(ListedState::Sandbox(SandboxReady as i32).is_start_seen("s", &seen));
+        assert!(!ListedState::Sandbox(SandboxReady as i32).is_start_seen("other", &seen));
+        assert!(!ListedState::Sandbox(SandboxNotready as i32).is_start_seen("s", &seen));
+        assert!(!ListedState::Container(ContainerRunning as i32).is_start_seen("c", &seen));
     }
 
     #[tokio::test]

@@ -43,6 +43,10 @@ pub(crate) struct BridgeConfig {
 impl ConfigList {
     /// Reads the file that sorts first. If that is invalid, no later one takes its place.
     pub fn load(directory: &Path) -> Result<Self, Error> {
+        offload::in_place(|| Self::read(directory))
+    }
+
+    fn read(directory: &Path) -> Result<Self, Error> {
         let paths = list_files(directory, &["conf", "conflist", "json"])?;
         let path = paths.first().ok_or_else(|| Error::NoConfig(directory.to_owned()))?;
         let invalid = |reason| Error::InvalidConfig(path.clone(), reason);

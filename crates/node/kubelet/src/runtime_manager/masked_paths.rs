@@ -11,8 +11,9 @@ pub(super) const CPU_DIRECTORY: &str = "/sys/devices/system/cpu";
 pub(super) fn thermal_throttle_paths(cpu_directory: &Path) -> io::Result<Vec<String>> {
     let mut paths = Vec::new();
     for entry in offload::fs::read_dir(cpu_directory)? {
-        let counters = entry?.path().join("thermal_throttle");
-        if counters.is_present() {
+        let entry = entry?;
+        let counters = entry.path().join("thermal_throttle");
+        if entry.file_name().as_encoded_bytes().starts_with(b"cpu") && counters.is_present() {
             paths.push(counters.to_string_lossy().into_owned());
         }
     }

@@ -98,7 +98,7 @@ impl RuntimeManager {
 
     /// Reads the node's resolver configuration anew each time. `warn_about_dns` reports a failure.
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
-        let resolver = resolver::load(&self.resolv_conf).unwrap_or_default();
+        let resolver = offload::in_place(|| resolver::load(&self.resolv_conf)).unwrap_or_default();
         let log_dir = self.paths.log_dir(pod);
         let mut config =
             sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy());
@@ -116,7 +116,7 @@ impl RuntimeManager {
             self.events.pod_event(pod, EventType::Warning, "MissingClusterDNS", note);
         }
 
-        let warnings = match resolver::load(&self.resolv_conf) {
+        let warnings = match offload::in_place(|| resolver::load(&self.resolv_conf)) {
             Ok(resolver) => dns_warnings(pod, &self.node.cluster, &resolver),
             Err(error) => vec![format!("Failed to read {}: {error}", self.resolv_conf.display())],
         };

@@ -183,7 +183,7 @@ impl RuntimeManager {
         event("Started", "Container started");
 
         if let Some(links) = self.paths.links_dir()
-            && let Err(error) = log_links::link(&links, pod, &container.name, &id, log)
+            && let Err(error) = offload::in_place(|| log_links::link(&links, pod, &container.name, &id, log))
         {
             tracing::warn!(%error, log = %log.display(), "failed to create the container log link");
         }

@@ -388,8 +388,10 @@ impl VolumeManager {
         let is_secret = volume.secret.is_some() || volume.projected.is_some();
         let medium = if is_secret { Medium::Memory { size: None } } else { Medium::Disk };
         let root_mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
-        self.create_directory(path, medium)?;
-        volume_ownership::set_root(pod, path, root_mode)?;
+        offload::in_place(|| {
+            self.create_directory(path, medium)?;
+            volume_ownership::set_root(pod, path, root_mode)
+        })?;
         for mount_point in mount_points {
             host::files::create_dir_if_missing(&path.join(mount_point), 0o755)?;
         }

@@ -73,13 +73,13 @@ impl VolumeManager {
         }
 
         if !mounts.iter().any(|mount| mount.container_path == HOSTS) {
-            let file = self.write_hosts_file(pod, parts.pod_ips)?;
+            let file = offload::in_place(|| self.write_hosts_file(pod, parts.pod_ips))?;
             mounts.push(managed_file_mount(parts, HOSTS, &file));
         }
 
         if let Some(path) = container.termination_message_path.as_deref().filter(|path| !path.is_empty()) {
             let file = termination_file(&self.paths.pod_dir(uid(pod)), &container.name, parts.attempt);
-            create_termination_file(&file)
+            offload::in_place(|| create_termination_file(&file))
                 .map_err(|error| ConfigError::new(format!("{}: {error}", file.display())))?;
             mounts.push(managed_file_mount(parts, path, &file));
         }

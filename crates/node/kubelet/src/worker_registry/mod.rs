@@ -58,6 +58,11 @@ impl WorkerRegistry {
         }
     }
 
+    /// What the pod's worker last saw in the runtime.
+    pub fn observed_by_uid(&self, uid: &str) -> Option<Arc<RuntimePod>> {
+        self.lock().get(uid).map(|handle| handle.observed.borrow().clone())
+    }
+
     pub fn raise_all(&self, signal: Signal) {
         for handle in self.lock().values() {
             handle.signals.raise(signal);

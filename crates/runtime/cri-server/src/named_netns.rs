@@ -49,7 +49,8 @@ pub fn add(id: &str, sandbox_dir: &Path) {
     }
 }
 
-fn bind(namespace: &Path, at: &Path) -> io::Result<()> {
+/// Mounts a namespace of any kind on a file, which is created if it is missing.
+pub fn bind(namespace: &Path, at: &Path) -> io::Result<()> {
     File::create(at)?;
     Ok(offload::in_place(|| rustix::mount::mount_bind(namespace, at))?)
 }

@@ -3,7 +3,11 @@
 //! The last field is a checksum.
 //!
 //! Stored data: the records of an earlier release lack it.
+//!
+//! A pod's start syncs one record, its container's, without which a container that must run only once could run again after a power
+//! cut. That needs its sandbox too, so it carries a copy of the sandbox's record.
 
+use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -13,8 +17,11 @@ use cri::messages::{
 };
 use host::damage::{self, Damage, FileError, spare};
 use host::process::Identity;
+use offload::fs::File;
 
 const RECORD_FILE: &str = "record";
+/// The name that `write_atomic` uses too.
+const UNFINISHED_FILE: &str = ".record.new";
 const HEADER: &[u8] = b"skiff runtime record 1\n";
 /// The header without its number.
 const HEADER_START: &[u8] = b"skiff runtime record ";
@@ -23,6 +30,8 @@ const CHECKSUM_KEY: &[u8] = &[0xc5, 0x3e];
 
 /// Names in a sandbox's directory.
 pub const NETWORK_NAMESPACE: &str = "netns";
+pub const IPC_NAMESPACE: &str = "ipcns";
+pub const UTS_NAMESPACE: &str = "utsns";
 pub const USER_NAMESPACE: &str = "userns";
 pub const SHARED_MEMORY: &str = "shm";
 
@@ -108,11 +117,14 @@ pub struct SandboxRecord {
     pub config: PodSandboxConfig,
     #[prost(string, tag = "3")]
     pub handler: String,
-    /// The pause process; empty until the sandbox is complete.
+    /// The pause process; empty until the sandbox is complete, and if it is held.
     #[prost(string, tag = "4")]
     pub process: String,
     #[prost(string, repeated, tag = "5")]
     pub ips: Vec<String>,
+    /// The sandbox is complete, and only the mounts in its directory hold its namespaces.
+    #[prost(bool, tag = "6")]
+    pub is_held: bool,
 }
 
 impl SandboxRecord {
@@ -130,6 +142,17 @@ impl SandboxRecord {
 
     pub fn has_own_network(&self) -> bool {
         self.namespaces().network() != NamespaceMode::Node
+    }
+
+    pub fn has_own_ipc(&self) -> bool {
+        self.namespaces().ipc() != NamespaceMode::Node
+    }
+
+    /// A PID namespace ends with its first process. Only a process with one thread can enter a user namespace, to create the others in
+    /// it. An external OCI runtime may build the whole pod around its sandbox container.
+    pub fn needs_pause(&self) -> bool {
+        let shares_pids = !matches!(self.namespaces().pid(), NamespaceMode::Container | NamespaceMode::Node);
+        shares_pids || self.user_namespace().is_some() || self.instance.program.is_some()
     }
 
     pub fn user_namespace(&self) -> Option<UserNamespace> {
@@ -167,6 +190,9 @@ pub struct ContainerRecord {
     pub layers: Vec<String>,
     #[prost(message, optional, tag = "8")]
     pub user: Option<LinuxContainerUser>,
+    /// Only on disk. Stored data: 0.5 synced the sandbox's own record instead.
+    #[prost(message, optional, boxed, tag = "9")]
+    pub sandbox: Option<Box<SandboxRecord>>,
 }
 
 impl ContainerRecord {
@@ -206,22 +232,48 @@ pub fn write(directory: &Path, record: &impl prost::Message) -> Result<()> {
         .with_context(|| format!("failed to write {}", path.display()))
 }
 
+/// Writes a container's record durably, together with that of its sandbox.
+pub fn write_container(directory: &Path, record: &ContainerRecord, sandbox: &SandboxRecord) -> Result<()> {
+    write(directory, &ContainerRecord { sandbox: Some(Box::new(sandbox.clone())), ..record.clone() })
+}
+
+/// The record outlasts a killed runtime, but perhaps not a power cut.
+pub fn write_unsynced(directory: &Path, record: &SandboxRecord) -> Result<()> {
+    let path = directory.join(RECORD_FILE);
+    let unfinished = directory.join(UNFINISHED_FILE);
+    let bytes = frame(&prost::Message::encode_to_vec(record));
+
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&unfinished);
+    file.and_then(|mut file| file.write_all(&bytes))
+        .and_then(|()| offload::fs::rename(&unfinished, &path))
+        .with_context(|| format!("failed to write {}", path.display()))?;
+    spare::update(&path, &bytes);
+    Ok(())
+}
+
 fn frame(message: &[u8]) -> Vec<u8> {
     [HEADER, message, CHECKSUM_KEY, &damage::checksum(message).to_le_bytes()].concat()
 }
 
 /// `None` if the record is lost, or the directory's creation or removal was interrupted.
 pub fn read<R: Record>(layout: &Layout, directory: &Path) -> Result<Option<R>, FileError> {
-    let decode = |path: &Path, bytes: &[u8]| {
-        let record = R::decode(unframe(path, bytes)?).map_err(|error| FileError::invalid(path, error))?;
-        if directory.ends_with(record.id()) && !record.id().is_empty() {
-            Ok(record)
-        } else {
-            Err(FileError::invalid(path, "it has another ID than its directory"))
-        }
-    };
-    let read = spare::read_and_mend(&directory.join(RECORD_FILE), &decode, &layout.root);
+    let read = spare::read_and_mend(&directory.join(RECORD_FILE), &decode::<R>, &layout.root);
     damage::or_set_aside(read, &layout.root)
+}
+
+/// Whether a sandbox's record is missing, or damaged in both copies.
+pub fn is_lost(directory: &Path) -> bool {
+    let read = spare::read(&directory.join(RECORD_FILE), &decode::<SandboxRecord>);
+    matches!(read, Ok(None) | Err(FileError::Damaged { .. }))
+}
+
+fn decode<R: Record>(path: &Path, bytes: &[u8]) -> Result<R, FileError> {
+    let record = R::decode(unframe(path, bytes)?).map_err(|error| FileError::invalid(path, error))?;
+    if !record.id().is_empty() && path.parent().is_some_and(|directory| directory.ends_with(record.id())) {
+        Ok(record)
+    } else {
+        Err(FileError::invalid(path, "it has another ID than its directory"))
+    }
 }
 
 fn unframe<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a [u8], FileError> {

@@ -28,7 +28,7 @@ pub struct Runtime {
     pub events: broadcast::Sender<Arc<ContainerEventResponse>>,
     /// Requests that change something. They finish even if their client goes away.
     pub operations: TaskTracker,
-    /// A task for each running sandbox and container.
+    /// A task for each pause process and running container.
     pub watchers: TaskTracker,
     pub clock: Clock,
     pub entropy: Entropy,

@@ -7,20 +7,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{
-    ContainerEventType, DnsConfig, NamespaceMode, RemovePodSandboxRequest, RunPodSandboxRequest,
-    RunPodSandboxResponse, StopPodSandboxRequest,
+    ContainerEventType, DnsConfig, RemovePodSandboxRequest, RunPodSandboxRequest, RunPodSandboxResponse,
+    StopPodSandboxRequest,
 };
 use host::process::Identity;
-use rustix::mount::MountFlags;
+use oci_spec::runtime::Spec;
 use sandbox_network::Attachment;
 use small_code::SpawnBoxed;
 
 use crate::error::blocking;
 use crate::handlers::Start;
-use crate::records::{self, NETWORK_NAMESPACE, SHARED_MEMORY, SandboxRecord, USER_NAMESPACE};
+use crate::records::{self, SandboxRecord};
 use crate::runtime::Runtime;
 use crate::state::Sandbox;
-use crate::{containers, named_netns, rootfs, spec};
+use crate::{containers, named_netns, shared, spec};
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -47,13 +47,14 @@ pub async fn run(runtime: Arc<Runtime>, request: RunPodSandboxRequest) -> Result
         if let Err(cleanup) = tear_down_and_remove(&runtime, &sandbox).await {
             tracing::warn!(id, error = format!("{cleanup:#}"), "failed to clean up after a failed sandbox");
             // Listed as not ready, it gets further attempts from the kubelet.
-            register(&runtime, &sandbox, None);
+            register(&runtime, &sandbox);
         }
         return Err(error);
     }
 
     sandbox.has_addresses.store(true, Ordering::Relaxed);
-    register(&runtime, &sandbox, sandbox.record.pause());
+    sandbox.is_ready.store(true, Ordering::Relaxed);
+    register(&runtime, &sandbox);
     runtime.publish(&id, &id, ContainerEventType::ContainerCreatedEvent);
     runtime.publish(&id, &id, ContainerEventType::ContainerStartedEvent);
     Ok(RunPodSandboxResponse { pod_sandbox_id: id })
@@ -63,17 +64,30 @@ async fn create(
     runtime: &Arc<Runtime>,
     record: &mut SandboxRecord,
     directory: &Path,
-    spec: oci_spec::runtime::Spec,
+    spec: Spec,
 ) -> Result<()> {
     let id = record.instance.id.clone();
+    // Only other programs keep something of a sandbox that outlasts a power cut, and takes its record to undo.
+    let is_durable =
+        record.instance.program.is_some() || record.has_own_network() && runtime.network.calls_plugins();
+    let write = if is_durable { records::write } else { records::write_unsynced };
+
     let owned_runtime = runtime.clone();
-    run_blocking(record, directory, move |record, directory| {
+    let sysctls = run_blocking(record, directory, move |record, directory| {
         host::files::create_dir(directory, 0o700)?;
-        // First, so that whatever follows can be undone after a crash.
-        records::write(directory, record)?;
-        spec::write(directory, &spec)?;
-        owned_runtime.seccomp_programs.add_to(directory, &spec, &record.instance, &owned_runtime.handlers)?;
-        create_shared_files(record, directory)
+        // First, so that whatever follows can be undone after a crash. Of a plain sandbox, its directory tells enough.
+        let has_host_ports = record.config.port_mappings.iter().any(|port| port.host_port != 0);
+        if is_durable || has_host_ports || record.needs_pause() {
+            write(directory, record)?;
+        }
+
+        create_shared_files(record, directory)?;
+        shared::create(record, &spec::hostname(record), directory)?;
+        if record.needs_pause() {
+            write_pause_spec(&owned_runtime, record, directory, &spec).map(|()| Vec::new())
+        } else {
+            oci_runtime::sysctls::files_of(&spec)
+        }
     })
     .await?;
 
@@ -81,7 +95,7 @@ async fn create(
         runtime.handlers.run(&record.instance, directory, &["create-namespaces".as_ref()], &[]).await?;
     }
 
-    // Before the pause process, whose sysctls may name the interface, and from which gVisor copies its addresses.
+    // Before the sysctls, which may name the interface, and the pause process, from which gVisor copies its addresses.
     if record.has_own_network() {
         let netns = offload::in_place(|| {
             named_netns::add(&id, directory);
@@ -92,18 +106,40 @@ async fn create(
         record.ips = ips.iter().map(ToString::to_string).collect();
     }
 
+    if record.needs_pause() {
+        record.process = start_pause(runtime, record, directory).await?.to_string();
+    } else {
+        record.is_held = true;
+    }
+    run_blocking(record, directory, move |record, directory| {
+        shared::set_sysctls(record, directory, &sysctls)?;
+        write(directory, record)
+    })
+    .await
+}
+
+pub fn write_pause_spec(
+    runtime: &Runtime,
+    record: &SandboxRecord,
+    directory: &Path,
+    spec: &Spec,
+) -> Result<()> {
+    spec::write(directory, spec)?;
+    runtime.seccomp_programs.add_to(directory, spec, &record.instance, &runtime.handlers)
+}
+
+pub async fn start_pause(runtime: &Runtime, record: &SandboxRecord, directory: &Path) -> Result<Identity> {
     let (status, _) = runtime.handlers.start(&record.instance, directory, Start::Sandbox).await?;
-    ensure!(status.error.is_empty(), "failed to start sandbox {id:?}: {}", status.error);
-    record.process = Identity::of(status.pid).context("the sandbox's process exited at once")?.to_string();
-    run_blocking(record, directory, |record, directory| records::write(directory, record)).await
+    ensure!(status.error.is_empty(), "failed to start sandbox {:?}: {}", record.instance.id, status.error);
+    Identity::of(status.pid).context("the sandbox's process exited at once")
 }
 
 /// Runs `work` on a thread that may block, with copies of the record and the path.
-async fn run_blocking(
+async fn run_blocking<T: Send + 'static>(
     record: &SandboxRecord,
     directory: &Path,
-    work: impl FnOnce(&SandboxRecord, &Path) -> Result<()> + Send + 'static,
-) -> Result<()> {
+    work: impl FnOnce(&SandboxRecord, &Path) -> Result<T> + Send + 'static,
+) -> Result<T> {
     let record = record.clone();
     let directory = directory.to_owned();
     blocking(move || work(&record, &directory)).await
@@ -113,7 +149,7 @@ pub fn attachment<'a>(record: &'a SandboxRecord, directory: &'a Path, netns: &'a
     Attachment { id: &record.instance.id, netns, directory, config: &record.config }
 }
 
-/// Creates what the containers of a pod share.
+/// Creates the files that the containers of a pod share.
 fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
     let resolv_conf = match &record.config.dns_config {
         Some(dns) => render_resolv_conf(dns).into_bytes(),
@@ -124,19 +160,6 @@ fn create_shared_files(record: &SandboxRecord, directory: &Path) -> Result<()> {
     for (name, content) in [("hostname", hostname), ("hosts", hosts), ("resolv.conf", resolv_conf)] {
         offload::fs::write(directory.join(name), content)?;
         host::files::set_mode(&directory.join(name), 0o644)?;
-    }
-
-    if record.namespaces().ipc() != NamespaceMode::Node {
-        let path = directory.join(SHARED_MEMORY);
-        offload::fs::create_dir(&path)?;
-        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        offload::in_place(|| rustix::mount::mount("shm", &path, "tmpfs", flags, c"mode=1777,size=64m"))
-            .context("failed to mount /dev/shm")?;
-    }
-
-    // A user namespace must own the pod's network namespace, so `create-namespaces` creates those two together.
-    if record.has_own_network() && record.user_namespace().is_none() {
-        oci_runtime::namespaces::create_network(&directory.join(NETWORK_NAMESPACE))?;
     }
     Ok(())
 }
@@ -158,11 +181,12 @@ fn render_resolv_conf(dns: &DnsConfig) -> String {
     [list("search", &dns.searches), servers, list("options", &dns.options)].concat()
 }
 
-/// Lists a sandbox. It is ready for as long as `pause` runs.
-pub fn register(runtime: &Arc<Runtime>, sandbox: &Arc<Sandbox>, pause: Option<Identity>) {
-    sandbox.is_ready.store(pause.is_some(), Ordering::Relaxed);
+/// Lists a sandbox. One with a pause process is ready only for as long as that runs.
+pub fn register(runtime: &Arc<Runtime>, sandbox: &Arc<Sandbox>) {
     runtime.sandboxes.insert(sandbox.id(), sandbox.record.name(), sandbox.clone());
-    if let Some(pause) = pause {
+    if sandbox.is_ready()
+        && let Some(pause) = sandbox.record.pause()
+    {
         runtime.watchers.spawn_boxed(watch(runtime.clone(), sandbox.clone(), pause));
     }
 }
@@ -215,6 +239,7 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
             .await
             .context("the sandbox's process did not exit")??;
     }
+    shared::release_uts_and_ipc(directory)?;
     mark_not_ready(runtime, sandbox);
     containers::release_process_resources(runtime, &record.instance, directory).await?;
 
@@ -225,13 +250,9 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
     }
     sandbox.has_addresses.store(false, Ordering::Relaxed);
 
-    let mounts = [NETWORK_NAMESPACE, USER_NAMESPACE, SHARED_MEMORY].map(|name| directory.join(name));
     let id = sandbox.id().to_owned();
-    blocking(move || {
-        named_netns::remove(&id)?;
-        mounts.iter().try_for_each(|path| rootfs::unmount(path))
-    })
-    .await?;
+    let directory = directory.clone();
+    blocking(move || named_netns::remove(&id).and_then(|()| shared::release_rest(&directory))).await?;
 
     sandbox.is_torn_down.store(true, Ordering::Relaxed);
     Ok(())

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use cri::messages::{
     ContainerResources, ContainerState, ContainerStatus, ContainerUser, FilesystemUsage, ImageSpec,
     LinuxContainerResources, LinuxPodSandboxStatus, Namespace, PodIp, PodSandboxNetworkStatus,
@@ -125,18 +125,20 @@ impl Sandbox {
         &self.record.instance.id
     }
 
-    pub fn state(&self) -> PodSandboxState {
-        if self.is_ready.load(Ordering::Relaxed) {
-            PodSandboxState::SandboxReady
-        } else {
-            PodSandboxState::SandboxNotready
-        }
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Ordering::Relaxed)
     }
 
-    pub fn running_pause(&self) -> Result<Identity> {
-        let pause =
-            self.record.pause().filter(|pause| self.is_ready.load(Ordering::Relaxed) && pause.is_alive());
-        pause.with_context(|| format!("sandbox {:?} is not running", self.id()))
+    pub fn state(&self) -> PodSandboxState {
+        if self.is_ready() { PodSandboxState::SandboxReady } else { PodSandboxState::SandboxNotready }
+    }
+
+    /// Fails unless the sandbox is running. A held one has no pause process.
+    pub fn running_pause(&self) -> Result<Option<Identity>> {
+        let pause = self.record.pause();
+        let is_running = self.is_ready() && pause.is_none_or(|pause| pause.is_alive());
+        ensure!(is_running, "sandbox {:?} is not running", self.id());
+        Ok(pause)
     }
 
     pub fn to_cri(&self) -> PodSandboxStatus {

@@ -11,9 +11,12 @@ use cri::messages::{
     PodSandboxStatsResponse, ProcessUsage, UInt64Value,
 };
 use host::cgroup::Usage;
+use host::network::LinkStats;
 use offload::Mutex;
+use offload::fs::File;
 
 use crate::error::blocking;
+use crate::records::NETWORK_NAMESPACE;
 use crate::rootfs;
 use crate::runtime::Runtime;
 use crate::state::{Container, Samples, Sandbox, has_labels};
@@ -114,12 +117,17 @@ fn measure_container(runtime: &Runtime, container: &Container) -> Result<Contain
 
 fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxStats> {
     let config = &sandbox.record.config;
-    let pause = sandbox.running_pause()?;
-    let pause_cgroup = sandbox.record.instance.cgroup.as_deref().unwrap_or_default();
-    let pod_cgroup = pause_cgroup.rsplit_once('/').map(|(parent, _)| parent);
+    sandbox.running_pause()?;
+    let own_cgroup = sandbox.record.instance.cgroup.as_deref().unwrap_or_default();
+    let pod_cgroup = own_cgroup.rsplit_once('/').map(|(parent, _)| parent);
     let usage = cgroup_usage(runtime, pod_cgroup)?;
     let timestamp = runtime.now();
-    let network = network_usage(pause.pid, timestamp)?;
+    let read_links = || host::network::link_stats(None);
+    let links = if sandbox.record.has_own_network() {
+        host::links::in_namespace(&File::open(sandbox.directory.join(NETWORK_NAMESPACE))?, read_links)??
+    } else {
+        read_links()?
+    };
 
     Ok(PodSandboxStats {
         attributes: Some(PodSandboxAttributes {
@@ -131,16 +139,16 @@ fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxSta
         linux: Some(LinuxPodSandboxStats {
             cpu: usage.as_ref().map(|usage| cpu(usage, &sandbox.samples, timestamp)),
             memory: usage.as_ref().map(|usage| memory(usage, timestamp)),
-            network: Some(network),
+            network: Some(network_usage(links, timestamp)),
             process: usage.map(|usage| ProcessUsage { timestamp, process_count: count(usage.processes) }),
             containers: measure_all(runtime, &runtime.containers_of(sandbox.id()), measure_container),
         }),
     })
 }
 
-fn network_usage(pause_pid: i32, timestamp: i64) -> Result<NetworkUsage> {
+fn network_usage(links: Vec<LinkStats>, timestamp: i64) -> NetworkUsage {
     let mut usage = NetworkUsage { timestamp, default_interface: None, interfaces: Vec::new() };
-    for link in host::network::link_stats(Some(pause_pid.cast_unsigned()))? {
+    for link in links {
         let interface = NetworkInterfaceUsage {
             name: link.link,
             rx_bytes: count(link.received.bytes),
@@ -155,7 +163,7 @@ fn network_usage(pause_pid: i32, timestamp: i64) -> Result<NetworkUsage> {
             _ => usage.interfaces.push(interface),
         }
     }
-    Ok(usage)
+    usage
 }
 
 /// The rate is that since the previous request.

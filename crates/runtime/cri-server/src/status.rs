@@ -14,8 +14,9 @@ use cri::messages::{
 use futures::Stream;
 use host::cgroup::Driver;
 
+use crate::records::NETWORK_NAMESPACE;
 use crate::runtime::Runtime;
-use crate::state::has_labels;
+use crate::state::{Sandbox, has_labels};
 
 /// Longer annotations of stopped sandboxes are left out of lists.
 const MAX_LISTED_ANNOTATION_BYTES: usize = 256;
@@ -130,8 +131,13 @@ pub async fn of_sandbox(
     let sandbox = runtime.sandboxes.get(&request.pod_sandbox_id)?;
     let mut info = StringMap::new();
     if request.verbose {
-        let pid = sandbox.running_pause().map_or(0, |pause| pause.pid);
-        info = verbose_info(sandbox.id(), pid, &sandbox.directory).await;
+        info = match sandbox.running_pause() {
+            Ok(None) => describe_held(&runtime, &sandbox),
+            pause => {
+                let pid = pause.ok().flatten().map_or(0, |pause| pause.pid);
+                describe_bundle(sandbox.id(), pid, &sandbox.directory).await
+            }
+        };
     }
 
     Ok(PodSandboxStatusResponse {
@@ -150,15 +156,30 @@ pub async fn of_container(
     let mut info = StringMap::new();
     if request.verbose {
         let pid = container.running_pid().unwrap_or(0);
-        info = verbose_info(&container.record.sandbox_id, pid, &container.directory).await;
+        info = describe_bundle(&container.record.sandbox_id, pid, &container.directory).await;
     }
     Ok(ContainerStatusResponse { status: Some(container.to_cri()), info })
 }
 
-/// With containerd's keys, which `crictl inspect` prints and other tools read. The spec may be missing after a power cut.
-async fn verbose_info(sandbox_id: &str, pid: i32, bundle: &Path) -> StringMap {
+/// The spec may be missing after a power cut.
+async fn describe_bundle(sandbox_id: &str, pid: i32, bundle: &Path) -> StringMap {
     let text = tokio::fs::read(bundle.join(oci_runtime::SPEC_FILE)).await.unwrap_or_default();
-    let spec: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
+    verbose_info(sandbox_id, pid, &serde_json::from_slice(&text).unwrap_or_default())
+}
+
+/// Tools enter a pod's network through the process or the spec. A running container stands in for the former.
+fn describe_held(runtime: &Runtime, sandbox: &Sandbox) -> StringMap {
+    let pid = runtime.containers_of(sandbox.id()).iter().find_map(|container| container.running_pid().ok());
+    let mut namespaces = Vec::new();
+    if sandbox.record.has_own_network() {
+        let path = sandbox.directory.join(NETWORK_NAMESPACE);
+        namespaces.push(serde_json::json!({"type": "network", "path": path.to_string_lossy()}));
+    }
+    verbose_info(sandbox.id(), pid.unwrap_or(0), &serde_json::json!({"linux": {"namespaces": namespaces}}))
+}
+
+/// With containerd's keys, which `crictl inspect` prints and other tools read.
+fn verbose_info(sandbox_id: &str, pid: i32, spec: &serde_json::Value) -> StringMap {
     let info = serde_json::json!({"sandboxID": sandbox_id, "pid": pid, "runtimeSpec": spec});
     StringMap::from([("info".to_owned(), info.to_string())])
 }

@@ -50,6 +50,13 @@ impl Network {
         ConfigList::load(&self.conf_dir).map(drop)
     }
 
+    /// Whether an attachment would run CNI plugins. What they hold may outlast a power cut, and they need the pod's name to release it.
+    pub fn calls_plugins(&self) -> bool {
+        ConfigList::load(&self.conf_dir).is_ok_and(|config| {
+            config.as_own_network().is_none() || !config.appended_plugins().plugins.is_empty()
+        })
+    }
+
     /// Connects a sandbox and returns its addresses, IPv4 first. After a failure, [`Network::detach`] cleans up.
     pub async fn attach(&self, attachment: &Attachment<'_>) -> Result<Vec<IpAddr>, Error> {
         let config = ConfigList::load(&self.conf_dir)?;

@@ -74,9 +74,9 @@ pub struct LinkCounters {
     pub dropped: u64,
 }
 
-/// Statistics of all links in the network namespace of a process, or of this one.
+/// Statistics of all links in the network namespace of a process, or of this thread.
 pub fn link_stats(process: Option<u32>) -> std::io::Result<Vec<LinkStats>> {
-    let directory = process.map_or_else(|| "self".to_owned(), |pid| pid.to_string());
+    let directory = process.map_or_else(|| "thread-self".to_owned(), |pid| pid.to_string());
     Ok(parse_net_dev(&crate::files::read_lossy(format!("/proc/{directory}/net/dev"))?))
 }
 

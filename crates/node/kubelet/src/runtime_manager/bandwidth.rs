@@ -54,7 +54,7 @@ impl RuntimeManager {
         let info = self.runtime.sandbox_info(sandbox).await?;
         let info = info.get("info").context("the runtime reports no details of the sandbox")?;
         let VethPair { host_interface, namespace } = match self.managed_runtime {
-            Some(RuntimeKind::Builtin) => veth_pair_of_process(info).await?,
+            Some(RuntimeKind::Builtin) => veth_pair_of_namespace(info).await?,
             _ => veth_pair_of_cni_result(info).context("the pod has no veth pair")?,
         };
 
@@ -87,11 +87,9 @@ fn veth_pair_of_cni_result(info: &str) -> Option<VethPair> {
     Some(VethPair { host_interface, namespace })
 }
 
-/// Finds the pair through the sandbox's process. `ip` comes in one package with `tc`.
-async fn veth_pair_of_process(info: &str) -> anyhow::Result<VethPair> {
-    let info: Value = serde_json::from_str(info)?;
-    let pid = info["pid"].as_u64().context("the sandbox has no process")?;
-    let namespace = format!("/proc/{pid}/ns/net");
+/// Finds the pair through the sandbox's network namespace. `ip` comes in one package with `tc`.
+async fn veth_pair_of_namespace(info: &str) -> anyhow::Result<VethPair> {
+    let namespace = crate::network::namespace_of_sandbox(&serde_json::from_str(info)?)?;
 
     let arguments = [&format!("--net={namespace}"), "ip", "-json", "link", "show", POD_INTERFACE];
     let pod_links: Value = serde_json::from_slice(&host::process::run("nsenter", &arguments).await?.stdout)?;

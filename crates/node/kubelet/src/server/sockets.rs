@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, Result, ensure};
 use cri::messages::PodSandboxState;
+use offload::fs::File;
 use serde_json::{Value, json};
 
 use super::ServerState;
@@ -36,19 +37,18 @@ pub(super) async fn list(server: &ServerState, namespace: &str, name: &str) -> R
     let sandbox = sandboxes.iter().find(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
     let details = server.runtime.sandbox_info(&sandbox.context("the pod is not running")?.id).await?;
     let details: Value = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;
-    let pid = details["pid"]
-        .as_u64()
-        .filter(|pid| *pid > 0)
-        .context("the runtime does not name the pod's process")?;
+    let network = File::open(crate::network::namespace_of_sandbox(&details)?)?;
 
-    let items = tokio::task::spawn_blocking(move || read_tables(pid)).await??;
+    let items =
+        tokio::task::spawn_blocking(move || host::links::in_namespace(&network, read_tables)).await???;
     Ok(json!({"kind": "ListeningSockets", "items": items}))
 }
 
-fn read_tables(pid: u64) -> io::Result<Vec<Value>> {
+/// Those of this thread's network namespace.
+fn read_tables() -> io::Result<Vec<Value>> {
     let mut items = Vec::new();
     for (table, protocol, state) in TABLES {
-        let file = match offload::fs::File::open(format!("/proc/{pid}/net/{table}")) {
+        let file = match File::open(format!("/proc/thread-self/net/{table}")) {
             // The kernel has no IPv6.
             Err(error) if error.kind() == io::ErrorKind::NotFound && table.ends_with('6') => continue,
             opened => opened?,

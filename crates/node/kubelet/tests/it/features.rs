@@ -208,8 +208,8 @@ fn probes_host_ports_and_lost_sandboxes() {
             container["readinessProbe"] =
                 json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1});
             container["livenessProbe"] = json!({"exec": {"command": ["test", "-e", "/tmp/well"]}, "periodSeconds": 1, "failureThreshold": 2});
-            // CRI-O gives a sandbox a pause process only if it has a PID namespace to hold.
-            let shared = machine.config.runtime_endpoint.is_some();
+            // CRI-O and the built-in runtime give a sandbox a pause process only if it has a PID namespace to hold.
+            let shared = machine.config.runtime_endpoint.is_some() || machine.config.runs_builtin_runtime();
             let spec = json!({"containers": [container], "terminationGracePeriodSeconds": 2, "shareProcessNamespace": shared});
             let path = machine.pod("web", spec);
             let status = machine.status(&path, "ready", is_ready).await;

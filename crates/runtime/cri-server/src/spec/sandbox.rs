@@ -1,4 +1,4 @@
-//! The spec of a sandbox's pause process, which holds the namespaces that the pod's containers join.
+//! The spec of a sandbox. A pause process is started from it only if the sandbox needs one.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use oci_spec::runtime::{LinuxNamespaceType, Spec};
 
 use super::{add_namespace, devices, linux_mut, mounts, process_mut, resources, seccomp, users};
 use crate::node::Node;
-use crate::records::{NETWORK_NAMESPACE, SandboxRecord};
+use crate::records::{IPC_NAMESPACE, NETWORK_NAMESPACE, SandboxRecord, UTS_NAMESPACE};
 
 /// The user of upstream's pause image.
 const PAUSE_USER: u32 = 65535;
@@ -37,13 +37,15 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
         .set_oom_score_adj(Some(OOM_SCORE.max(node.lowest_oom_score)));
     process.user_mut().set_uid(uid).set_gid(gid);
 
+    // For 0.5: a sandbox that is handed over has its namespaces already, with their hostname and sysctls.
+    let existing = |name: &str| record.is_held.then(|| directory.join(name));
     if record.has_own_network() {
         add_namespace(&mut spec, LinuxNamespaceType::Network, Some(directory.join(NETWORK_NAMESPACE)));
-        add_namespace(&mut spec, LinuxNamespaceType::Uts, None);
-        spec.set_hostname(Some(super::hostname(record)));
+        add_namespace(&mut spec, LinuxNamespaceType::Uts, existing(UTS_NAMESPACE));
+        spec.set_hostname((!record.is_held).then(|| super::hostname(record)));
     }
-    if namespaces.ipc() != NamespaceMode::Node {
-        add_namespace(&mut spec, LinuxNamespaceType::Ipc, None);
+    if record.has_own_ipc() {
+        add_namespace(&mut spec, LinuxNamespaceType::Ipc, existing(IPC_NAMESPACE));
     }
     if namespaces.pid() != NamespaceMode::Node {
         add_namespace(&mut spec, LinuxNamespaceType::Pid, None);
@@ -51,27 +53,15 @@ pub fn build(node: &Node, record: &SandboxRecord, directory: &Path, root: PathBu
 
     let limits = LinuxContainerResources { cpu_shares: MIN_CPU_SHARES, ..LinuxContainerResources::default() };
     let linux = linux_mut(&mut spec);
-    linux.set_sysctl(Some(sysctls(node, record))).set_resources(Some(resources::build(node, &limits)?));
+    linux.set_sysctl((!record.is_held).then(|| sysctls(node, record)));
+    linux.set_resources(Some(resources::build(node, &limits)?));
     devices::deny_all(linux);
 
-    // A filter and a mount namespace are costly, and matter only if the pod's containers can trace this process.
+    // A filter is costly, and matters only if the pod's containers can trace this process.
     if namespaces.pid() != NamespaceMode::Container {
         linux.set_seccomp(Some(seccomp::default_profile(&Default::default())?));
-    } else if record.instance.program.is_none() && record.user_namespace().is_none() {
-        remove_mount_namespace(&mut spec);
     }
     Ok(spec)
-}
-
-/// The built-in OCI runtime then confines the process to a read-only root with nothing mounted in it.
-fn remove_mount_namespace(spec: &mut Spec) {
-    spec.set_mounts(None);
-    let linux = linux_mut(spec);
-    linux.set_masked_paths(None).set_readonly_paths(None);
-    linux
-        .namespaces_mut()
-        .get_or_insert_default()
-        .retain(|namespace| namespace.typ() != LinuxNamespaceType::Mount);
 }
 
 /// [`PAUSE_USER`], or the highest mapped ID if the user namespace does not reach that far.

@@ -51,7 +51,7 @@ fn what_has_lost_both_copies_of_its_record_is_killed_and_removed() {
 
             let sandboxes = node.client.list_pod_sandbox(Default::default()).await.unwrap().items;
             assert_eq!(sandboxes.len(), remaining_sandboxes);
-            assert_eq!(processes_named("pause").len(), remaining_sandboxes);
+            assert_eq!(shell("ls /run/netns").await.lines().count(), remaining_sandboxes);
             assert_eq!(node.client.list_containers(Default::default()).await.unwrap().containers, []);
             assert!(processes_named("sleep").is_empty());
         }

@@ -11,3 +11,4 @@ mod isolation;
 mod lifecycle;
 mod mounts;
 mod node;
+mod sandboxes;

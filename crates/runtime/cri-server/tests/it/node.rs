@@ -164,12 +164,14 @@ impl Node {
         let test_binary = std::env::current_exe().unwrap();
         let mut candidates = test_binary.ancestors().map(|directory| directory.join("examples/runtime"));
         let program = candidates.find(|path| path.exists()).expect("`cargo build --examples` has been run");
+        std::os::unix::fs::symlink(program, directory().join("skiff")).unwrap();
         let flags = format!(
             "--root {0} --socket {0}/socket --cni-conf-dir {0}/cni --cni-bin-dir /usr/lib/cni",
             root.display()
         );
         let path = format!("{}/bin:{}", directory().display(), std::env::var("PATH").unwrap());
-        let daemon = Daemon::new(program, root.join("log")).args(flags.split(' ')).args(more_flags);
+        let daemon =
+            Daemon::new(directory().join("skiff"), root.join("log")).args(flags.split(' ')).args(more_flags);
         let node = Self::start(daemon.env("PATH", path), root).await;
         node.import_image(&[]).await;
         node
@@ -226,6 +228,16 @@ impl Node {
         self.process.kill().unwrap();
         self.process.exited().await.unwrap();
         meanwhile.await;
+        *self = Self::start(self.daemon.clone(), self.root.clone()).await;
+    }
+
+    /// Stops the daemon as an agent does after its binary was replaced by this version, and starts it again.
+    pub async fn restart_for(&mut self, version: &str) {
+        shell(&format!("mv skiff current; printf '#!/bin/sh\necho skiff {version}' >skiff; chmod +x skiff"))
+            .await;
+        self.process.terminate().unwrap();
+        self.process.exited().await.unwrap();
+        shell("mv current skiff").await;
         *self = Self::start(self.daemon.clone(), self.root.clone()).await;
     }
 

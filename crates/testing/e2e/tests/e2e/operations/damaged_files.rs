@@ -32,7 +32,7 @@ metadata: {name: data}
 spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
 "#;
 /// Mount points of namespaces, which have no contents on the disk.
-const NAMESPACES: [&str; 2] = ["netns", "userns"];
+const NAMESPACES: [&str; 4] = ["ipcns", "netns", "userns", "utsns"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Damage {

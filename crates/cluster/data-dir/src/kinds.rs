@@ -257,6 +257,7 @@ const SANDBOXES_AND_CONTAINERS: &str = "agent/runtime/*/*/record agent/runtime/*
     agent/runtime/*/*/pid agent/runtime/*/*/init agent/runtime/*/*/monitor.sock agent/runtime/*/*/seccomp.bpf \
     agent/runtime/sandboxes/*/network.json agent/runtime/sandboxes/*/*/network.json agent/runtime/sandboxes/*/hostname \
     agent/runtime/sandboxes/*/hosts agent/runtime/sandboxes/*/resolv.conf agent/runtime/sandboxes/*/netns \
+    agent/runtime/sandboxes/*/ipcns agent/runtime/sandboxes/*/utsns \
     agent/runtime/sandboxes/*/userns agent/runtime/sandboxes/*/damaged/** agent/runtime/containers/*/damaged/** \
     agent/runtime/containers/*/resources.json \
     agent/runtime/containers/*/work/** agent/runtime/execs/** agent/runtime/oci/** agent/runtime/damaged/**";

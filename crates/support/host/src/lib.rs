@@ -32,6 +32,7 @@ pub mod logind;
 pub mod machines;
 pub mod memory;
 pub mod mount;
+pub mod namespaces;
 mod netlink;
 pub mod network;
 pub mod nft;

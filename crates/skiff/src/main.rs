@@ -3,8 +3,10 @@
 
 mod unwinding;
 
+/// A node's daemons allocate little, and stay for as long as the machine runs.
 #[global_allocator]
-static ALLOCATOR: host::memory::Allocator = host::memory::Allocator;
+static ALLOCATOR: host::memory::Allocator =
+    host::memory::Allocator { compact_commands: &["agent", "runtime", "dns-daemon"] };
 
 fn main() -> std::process::ExitCode {
     skiff::main()

@@ -83,6 +83,10 @@ bench-stock: setup-tests release images ## Benchmark Skiff beside the stock cont
 train-profile: setup-tests ## Record the profile that optimises the release build
 	scripts/releasing/train-profile
 
+record-order: setup-tests images ## Record which functions the release build links side by side
+	SKIFF_PGO=off scripts/release
+	scripts/releasing/record-order
+
 soak: setup-tests release images ## Run the tests with larger counts (see docs/development/soak.md)
 	cargo xtask images --applications
 	cargo xtask skiff-image
@@ -96,4 +100,4 @@ fuzz: setup ## Fuzz every parser for ten minutes with cargo-fuzz
 	scripts/fuzz
 
 .PHONY: help setup setup-tests setup-build setup-package setup-quickstart release build package package-arm64 image images quickstart
-.PHONY: check try test test-full release-test manual vm-test bench bench-stock train-profile soak fuzz release-arm64 arm64-test
+.PHONY: check try test test-full release-test manual vm-test bench bench-stock train-profile record-order soak fuzz release-arm64 arm64-test

@@ -23,4 +23,6 @@ fn main() {
     // One copy of functions that are the same: every component decodes the same kinds of objects, and each crate brings its
     // own copy of that code.
     println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
+    // The linker of `scripts/release` reads it.
+    println!("cargo:rerun-if-changed=link-order.txt");
 }

@@ -1,9 +1,10 @@
 //! Repository chores that need more than a line of shell: `tidy` holds the parts of the style that a machine can
-//! check, `images` builds the container images that the demo and the tests run, `pack-tables` finishes the release binary,
+//! check, `images` builds the container images that the demo and the tests run, `link` and `pack-tables` finish the release binary,
 //! `vm` runs tests on another kernel in a virtual machine. Nothing here ships.
 
 mod debian;
 mod images;
+mod link_order;
 mod pack_tables;
 mod system;
 mod tidy;
@@ -44,6 +45,15 @@ enum Task {
     },
     /// Build Skiff's own OCI image from out/bin/skiff, as out/images/skiff/skiff-image.tar
     SkiffImage,
+    /// Run the linker so that the functions of a list, and their constants, are side by side
+    Link(link_order::Options),
+    /// Write that list from a trace of scripts/releasing/record-order
+    WriteOrder {
+        /// The functions that ran
+        trace: PathBuf,
+        /// Where to write the list
+        list: PathBuf,
+    },
     /// Compress the unwinding tables of a static Skiff
     PackTables {
         /// The binary as it was linked
@@ -70,6 +80,8 @@ fn main() -> ExitCode {
                 .and_then(|()| if applications { images::build_applications(&out) } else { Ok(()) })
         }
         Task::SkiffImage => images::build_skiff(&repository().join("out/images")),
+        Task::Link(options) => link_order::link(&options),
+        Task::WriteOrder { trace, list } => link_order::write_list(&trace, &list),
         Task::PackTables { binary, output } => pack_tables::run(&binary, &output),
         Task::UpstreamTables { checkout } => upstream_tables::run(&repository(), &checkout),
         Task::Vm(options) => vm::run(&repository(), &options),

@@ -1,4 +1,5 @@
-//! Builds the two small static programs that Skiff carries: `pause`, which holds a sandbox, and the monitor of a container.
+//! Builds the two small static programs that Skiff carries: `pause`, which holds a sandbox, and the monitor of a container,
+//! which is also its launcher.
 //! They are compiled here rather than shipped, so that the repository holds their source and no binary.
 
 use std::fs::File;
@@ -6,8 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 fn main() {
-    for source in ["build.rs", "pause", "monitor", "src/containers/protocol.rs"] {
+    for source in ["build.rs", "pause", "monitor"] {
         println!("cargo::rerun-if-changed={source}");
+    }
+    for shared in ["architecture", "plan", "protocol"] {
+        println!("cargo::rerun-if-changed=src/containers/{shared}.rs");
     }
 
     compile("pause", "pause/pause.rs", &["-Clink-arg=-nostartfiles", "-Clink-arg=-nostdlib"]);

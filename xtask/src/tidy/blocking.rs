@@ -11,9 +11,8 @@ const DAEMON_LAYERS: [&str; 7] = ["cluster", "control", "node", "runtime", "serv
 
 const EXEMPT: &[&str] = &[
     "support/offload",
-    // A process without async tasks, and what only that calls.
+    // Its calls are offloaded as a whole.
     "runtime/oci-runtime",
-    "support/host/src/containers/hooks.rs",
     // Its calls are made by the child, before that executes its program.
     "support/host/src/confinement.rs",
     // These read only /proc.

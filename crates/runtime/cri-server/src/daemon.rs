@@ -23,7 +23,7 @@ use crate::node::Node;
 use crate::records::Layout;
 use crate::runtime::Runtime;
 use crate::state::Table;
-use crate::{migrations, recovery, rootfs, service, streams};
+use crate::{hand_over, migrations, recovery, rootfs, service, streams};
 
 /// How long operations in progress may take to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -92,6 +92,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     if tokio::time::timeout(SHUTDOWN_TIMEOUT, runtime.operations.wait()).await.is_err() {
         tracing::warn!(operations = runtime.operations.len(), "exiting with operations in progress");
     }
+    hand_over::run(&runtime).await;
     rootfs::unmount(&runtime.layout.execs())
 }
 

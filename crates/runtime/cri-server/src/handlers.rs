@@ -2,24 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::os::fd::AsFd;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use cri::messages::{RuntimeHandler, RuntimeHandlerFeatures};
-use host::containers::installed;
 use host::containers::protocol::{PID_FILE, Status};
+use host::containers::{installed, plan};
 use host::process::{Command, LinuxRunner, Runner};
-use oci_runtime::executable::{OWN_BINARY, ProtectedExecutable};
+use oci_runtime::Launcher;
+use oci_spec::runtime::LinuxResources;
 
+use crate::error::blocking;
 use crate::monitor::Connection;
-use crate::oci_log;
 use crate::records::{Instance, Layout};
+use crate::{oci_log, rootfs, spec};
 
 const START_TIMEOUT: Duration = Duration::from_secs(230);
-/// The process of an exec, in its directory.
-pub const PROCESS_FILE: &str = "process.json";
+/// The process of an exec for an external OCI runtime, in its directory.
+const PROCESS_FILE: &str = "process.json";
 
 pub struct Handler {
     /// None for the built-in OCI runtime.
@@ -29,7 +32,7 @@ pub struct Handler {
 
 pub struct Handlers {
     by_name: BTreeMap<String, Handler>,
-    own_binary: PathBuf,
+    launcher: Arc<Launcher>,
     monitor: PathBuf,
     external_state: PathBuf,
 }
@@ -38,8 +41,33 @@ pub struct Handlers {
 pub enum Start<'a> {
     Sandbox,
     Container { log: &'a str, oom_events: Option<PathBuf>, stdin: bool, terminal: bool },
-    Exec { directory: &'a Path, stdin: bool, terminal: bool },
-    ExecSync { directory: &'a Path },
+    Exec { directory: &'a Path, command: &'a [String], stdin: bool, terminal: bool },
+    ExecSync { directory: &'a Path, command: &'a [String] },
+}
+
+/// What a monitor runs.
+struct MonitorJob {
+    /// Further flags of the monitor, `--`, and the OCI runtime's command.
+    args: Vec<OsString>,
+    descriptors: Vec<OwnedFd>,
+}
+
+impl Start<'_> {
+    fn exec_directory(&self) -> Option<&Path> {
+        match self {
+            Self::Exec { directory, .. } | Self::ExecSync { directory, .. } => Some(directory),
+            Self::Sandbox | Self::Container { .. } => None,
+        }
+    }
+
+    /// The command of an exec, and whether it has a terminal.
+    fn exec_command(&self) -> Option<(Vec<String>, bool)> {
+        match self {
+            Self::Exec { command, terminal, .. } => Some((command.to_vec(), *terminal)),
+            Self::ExecSync { command, .. } => Some((command.to_vec(), false)),
+            Self::Sandbox | Self::Container { .. } => None,
+        }
+    }
 }
 
 impl Handlers {
@@ -56,8 +84,10 @@ impl Handlers {
             by_name.insert(name, external_handler(&found).await?);
         }
 
-        let own_binary = mountable_binary(layout)?;
-        Ok(Self { by_name, own_binary, monitor: layout.monitor(), external_state: layout.oci_state() })
+        let monitor = layout.monitor();
+        let is_in_user_namespace = image_store::Store::uses_user_xattrs();
+        let launcher = Arc::new(offload::in_place(|| Launcher::new(monitor.clone(), is_in_user_namespace))?);
+        Ok(Self { by_name, launcher, monitor, external_state: layout.oci_state() })
     }
 
     pub fn get(&self, name: &str) -> Result<&Handler> {
@@ -72,21 +102,13 @@ impl Handlers {
             .collect()
     }
 
-    /// The program with its global flags. The built-in one is valid for as long as the executable is kept.
-    fn command(&self, instance: &Instance, bundle: &Path) -> Result<(Command, Option<ProtectedExecutable>)> {
-        let Some(program) = &instance.program else {
-            let executable = ProtectedExecutable::new(&self.own_binary)?;
-            let command =
-                Command::new(executable.path()).args([oci_runtime::SUBCOMMAND, "--bundle"]).args([bundle]);
-            return Ok((command, Some(executable)));
-        };
+    /// The program with its global flags.
+    fn command(&self, instance: &Instance, bundle: &Path) -> Command {
+        let Some(program) = &instance.program else { return oci_runtime::helper_command(bundle) };
 
         let state = self.external_state.join(Path::new(program).file_name().unwrap_or_default());
-        let mut command = Command::new(program).args(["--root"]).args([state]);
-        if instance.is_systemd_scope() {
-            command = command.args(["--systemd-cgroup"]);
-        }
-        Ok((command, None))
+        let command = Command::new(program).args(["--root"]).args([state]);
+        if instance.is_systemd_scope() { command.args(["--systemd-cgroup"]) } else { command }
     }
 
     /// Runs a subcommand that starts no process, with the ID and then `after_id`.
@@ -97,10 +119,20 @@ impl Handlers {
         args: &[&OsStr],
         after_id: &[&str],
     ) -> Result<()> {
-        let (command, _executable) = self.command(instance, bundle)?;
-        let output = LinuxRunner.output(&command.args(args).args([&instance.id]).args(after_id)).await?;
-        anyhow::ensure!(output.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
-        Ok(())
+        run_to_end(&self.command(instance, bundle).args(args).args([&instance.id]).args(after_id)).await
+    }
+
+    /// Changes the limits of a running container.
+    pub async fn update(&self, instance: &Instance, bundle: &Path, limits: LinuxResources) -> Result<()> {
+        let Some(cgroup) = instance.cgroup.clone() else { return Ok(()) };
+        if instance.program.is_none() {
+            let updated = blocking(move || oci_runtime::cgroup::update(&cgroup, &limits)).await;
+            return updated.with_context(|| format!("failed to update container {}", instance.id));
+        }
+
+        let file = bundle.join("resources.json");
+        tokio::fs::write(&file, serde_json::to_vec(&limits)?).await?;
+        self.run(instance, bundle, &["update".as_ref(), "--resources".as_ref(), file.as_os_str()], &[]).await
     }
 
     /// Lets the OCI runtime clean up after an exit.
@@ -108,7 +140,7 @@ impl Handlers {
         match instance.program {
             Some(_) => self.run(instance, bundle, &["delete".as_ref(), "--force".as_ref()], &[]).await,
             None if instance.has_poststop_hooks => {
-                self.run(instance, bundle, &["delete".as_ref()], &[]).await
+                run_to_end(&self.launcher.poststop_command(&instance.id, bundle, &spec::read(bundle)?)?).await
             }
             None => Ok(()),
         }
@@ -121,51 +153,18 @@ impl Handlers {
         bundle: &Path,
         start: Start<'_>,
     ) -> Result<(Status, Connection)> {
-        let (mut command, executable) = self.command(instance, bundle)?;
         let is_external = instance.program.is_some();
-        let exec_directory = match start {
-            Start::Exec { directory, .. } | Start::ExecSync { directory } => Some(directory),
-            Start::Sandbox | Start::Container { .. } => None,
-        };
-        let directory = exec_directory.unwrap_or(bundle);
-        if is_external {
-            command = command.args(oci_log::flags(directory));
-        }
-
-        let mut starts_separately = false;
-        if exec_directory.is_some() {
-            command = command.args(["exec", "--process"]).args([directory.join(PROCESS_FILE)]);
-        } else if is_external && !hides_processes(instance) {
-            // The calls of containerd. Wrappers such as NVIDIA's change the bundle only for `create`.
-            starts_separately = true;
-            command = command.args(["create", "--bundle"]).args([bundle]);
+        let job = if is_external {
+            self.external_job(instance, bundle, &start).await?
         } else {
-            // Without `--bundle`, gVisor takes the working directory.
-            command = command.args(["run"]);
-        }
+            self.built_in_job(instance, bundle, &start).await?
+        };
 
-        let in_foreground = hides_processes(instance) && !matches!(start, Start::Sandbox);
-        if is_external && !in_foreground && !starts_separately {
-            command = command.args(["--detach"]);
-        }
-        command = command.args(["--pid-file"]).args([directory.join(PID_FILE)]).args([&instance.id]);
-
-        let mut args = monitor_flags(start);
-        if in_foreground {
-            args.push("--foreground".into());
-        }
-        if starts_separately {
-            args.push("--start-separately".into());
-        }
-        args.extend(["--".into(), command.program.into()]);
-        args.extend(command.args);
-        let socket = host::containers::spawn_monitor(
-            &self.monitor,
-            &args,
-            directory,
-            executable.as_ref().map(AsFd::as_fd),
-        )
-        .context("failed to start a monitor")?;
+        let directory = start.exec_directory().unwrap_or(bundle);
+        let args = [monitor_flags(&start), job.args].concat();
+        let socket = host::containers::spawn_monitor(&self.monitor, &args, directory, &job.descriptors)
+            .context("failed to start a monitor")?;
+        drop(job.descriptors);
 
         let mut connection = Connection::new(socket);
         let reported = tokio::time::timeout(START_TIMEOUT, connection.reader.next_status()).await;
@@ -179,6 +178,84 @@ impl Handlers {
         }
         Ok((status, connection))
     }
+
+    async fn built_in_job(
+        &self,
+        instance: &Instance,
+        bundle: &Path,
+        start: &Start<'_>,
+    ) -> Result<MonitorJob> {
+        let mut args = Vec::new();
+        if matches!(start, Start::Container { .. }) {
+            args.extend(["--root", rootfs::ROOTFS]);
+        }
+        args.extend(["--", "the launcher", plan::LAUNCH, &instance.id]);
+
+        let launcher = self.launcher.clone();
+        let id = instance.id.clone();
+        let bundle = bundle.to_owned();
+        let exec = start.exec_command();
+        let prepared = blocking(move || {
+            let mut spec = spec::read(&bundle)?;
+            let Some((command, terminal)) = exec else {
+                return launcher.prepare_container(&id, &bundle, &spec);
+            };
+            spec::container::turn_into_exec(&mut spec, command, terminal);
+            launcher.prepare_exec(&bundle, &spec)
+        });
+        Ok(MonitorJob { descriptors: prepared.await?, args: args.into_iter().map(OsString::from).collect() })
+    }
+
+    /// runc's command line.
+    async fn external_job(
+        &self,
+        instance: &Instance,
+        bundle: &Path,
+        start: &Start<'_>,
+    ) -> Result<MonitorJob> {
+        let directory = start.exec_directory().unwrap_or(bundle);
+        let mut command = self.command(instance, bundle).args(oci_log::flags(directory));
+
+        let mut starts_separately = false;
+        if let Some((arguments, terminal)) = start.exec_command() {
+            let file = directory.join(PROCESS_FILE);
+            command = command.args(["exec", "--process"]).args([&file]);
+            let bundle = bundle.to_owned();
+            blocking(move || {
+                let mut spec = spec::read(&bundle)?;
+                spec::container::turn_into_exec(&mut spec, arguments, terminal);
+                Ok(offload::fs::write(file, serde_json::to_vec(spec.process())?)?)
+            })
+            .await?;
+        } else if !hides_processes(instance) {
+            // The calls of containerd. Wrappers such as NVIDIA's change the bundle only for `create`.
+            starts_separately = true;
+            command = command.args(["create", "--bundle"]).args([bundle]);
+        } else {
+            // Without `--bundle`, gVisor takes the working directory.
+            command = command.args(["run"]);
+        }
+
+        let mut args: Vec<OsString> = Vec::new();
+        if hides_processes(instance) && !matches!(start, Start::Sandbox) {
+            args.push("--foreground".into());
+        } else if starts_separately {
+            args.push("--start-separately".into());
+        } else {
+            command = command.args(["--detach"]);
+        }
+        command = command.args(["--pid-file"]).args([directory.join(PID_FILE)]).args([&instance.id]);
+
+        args.extend(["--".into(), command.program.into()]);
+        args.extend(command.args);
+        Ok(MonitorJob { args, descriptors: Vec::new() })
+    }
+}
+
+async fn run_to_end(command: &Command) -> Result<()> {
+    let output = LinuxRunner.output(command).await?;
+    anyhow::ensure!(output.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    Ok(())
 }
 
 /// gVisor's processes are not the host's, so only `runsc` itself can wait for them or signal them.
@@ -187,7 +264,7 @@ pub fn hides_processes(instance: &Instance) -> bool {
     name.is_some_and(|name| name.starts_with("runsc"))
 }
 
-fn monitor_flags(start: Start<'_>) -> Vec<OsString> {
+fn monitor_flags(start: &Start<'_>) -> Vec<OsString> {
     let mut flags: Vec<OsString> = vec![match start {
         Start::Sandbox => "sandbox".into(),
         Start::Container { .. } => "container".into(),
@@ -196,10 +273,10 @@ fn monitor_flags(start: Start<'_>) -> Vec<OsString> {
     }];
 
     if let Start::Container { stdin, terminal, .. } | Start::Exec { stdin, terminal, .. } = start {
-        if stdin {
+        if *stdin {
             flags.push("--stdin".into());
         }
-        if terminal {
+        if *terminal {
             flags.push("--terminal".into());
         }
     }
@@ -224,17 +301,4 @@ async fn external_handler(program: &Path) -> Result<Handler> {
         std::path::absolute(program)?.to_str().context("an OCI runtime's path is not UTF-8")?.to_owned();
     let features = RuntimeHandlerFeatures { recursive_read_only_mounts, user_namespaces: false };
     Ok(Handler { program: Some(program), features })
-}
-
-/// The running binary, or a copy of it if it was started from another mount namespace.
-fn mountable_binary(layout: &Layout) -> Result<PathBuf> {
-    let Err(error) = ProtectedExecutable::new(Path::new(OWN_BINARY)) else { return Ok(OWN_BINARY.into()) };
-    tracing::info!(error = format!("{error:#}"), "copying the binary, which cannot be mounted where it is");
-
-    let copy = layout.programs().join("skiff");
-    let unfinished = copy.with_extension("new");
-    offload::fs::copy(OWN_BINARY, &unfinished)?;
-    offload::fs::rename(&unfinished, &copy)?;
-    ProtectedExecutable::new(&copy)?;
-    Ok(copy)
 }

@@ -10,6 +10,14 @@ use crate::runtime::Runtime;
 /// Runs after the recovery, and before the first request. A failure does not stop the start.
 pub fn run(runtime: &Runtime) {
     name_network_namespaces(runtime);
+    remove_copied_binary(runtime);
+}
+
+/// An earlier release started containers with Skiff's binary, and copied it if it could not be mounted where it was.
+fn remove_copied_binary(runtime: &Runtime) {
+    if let Err(error) = host::remove::remove_tree(&runtime.layout.programs().join("skiff")) {
+        tracing::warn!(%error, "failed to remove an earlier release's copy of the binary");
+    }
 }
 
 /// An earlier release mounted a sandbox's namespace only in its directory.

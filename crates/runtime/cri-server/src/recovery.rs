@@ -17,19 +17,21 @@ use crate::monitor::{self, Connection};
 use crate::records::{self, ContainerRecord, NETWORK_NAMESPACE, Record, SandboxRecord};
 use crate::runtime::Runtime;
 use crate::state::{Container, Sandbox};
-use crate::{containers, lost_records, named_netns, sandboxes};
+use crate::{containers, lost_records, named_netns, sandboxes, shared};
 
 /// How long a monitor may take to report. One that is still starting its container goes on in the background.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
     named_netns::prepare_directory();
-    for (directory, record) in read_all(runtime, &runtime.layout.sandboxes()).await? {
-        recover_sandbox(runtime, record, directory).await;
-    }
+    let mut container_records = read_all::<ContainerRecord>(runtime, &runtime.layout.containers()).await?;
+    let mut copies: Vec<_> =
+        container_records.iter_mut().filter_map(|(_, record)| Some(*record.sandbox.take()?)).collect();
+    copies.retain(|copy| copy.instance.boot_id != runtime.node.boot_id);
+    recover_sandboxes(runtime, copies).await?;
 
     let mut awaited = Vec::new();
-    for (directory, record) in read_all::<ContainerRecord>(runtime, &runtime.layout.containers()).await? {
+    for (directory, record) in container_records {
         if runtime.sandboxes.get(&record.sandbox_id).is_err() {
             give_up(runtime, &directory).await;
             continue;
@@ -90,13 +92,53 @@ async fn give_up(runtime: &Runtime, directory: &Path) {
     }
 }
 
-async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, directory: PathBuf) {
-    let pause =
-        record.pause().filter(|pause| record.instance.boot_id == runtime.node.boot_id && pause.is_alive());
+/// `copies` stand in for the records that a power cut has kept from the disk.
+async fn recover_sandboxes(runtime: &Arc<Runtime>, copies: Vec<SandboxRecord>) -> Result<()> {
+    let parent = runtime.layout.sandboxes();
+    for copy in &copies {
+        let directory = parent.join(copy.id());
+        if records::is_lost(&directory)
+            && let Err(error) = restore_record(&directory, copy)
+        {
+            tracing::warn!(
+                id = copy.id(),
+                error = format!("{error:#}"),
+                "failed to restore a sandbox's record"
+            );
+        }
+    }
 
+    for (directory, record) in read_all(runtime, &parent).await? {
+        recover_sandbox(runtime, record, directory).await;
+    }
+
+    // Even on a full disk, their containers must not be forgotten.
+    for copy in copies {
+        if runtime.sandboxes.get(copy.id()).is_err() {
+            let directory = parent.join(copy.id());
+            recover_sandbox(runtime, copy, directory).await;
+        }
+    }
+    Ok(())
+}
+
+fn restore_record(directory: &Path, record: &SandboxRecord) -> Result<()> {
+    host::files::create_dir(directory, 0o700)?;
+    records::write_unsynced(directory, record)
+}
+
+fn is_running(runtime: &Runtime, record: &SandboxRecord, directory: &Path) -> bool {
+    let is_alive = match record.pause() {
+        Some(pause) => pause.is_alive(),
+        None => record.is_held && shared::is_intact(record, directory),
+    };
+    is_alive && record.instance.boot_id == runtime.node.boot_id
+}
+
+async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, directory: PathBuf) {
+    let is_running = is_running(runtime, &record, &directory);
     let netns = directory.join(NETWORK_NAMESPACE);
-    let is_mounted = named_netns::is_mounted(&netns);
-    if pause.is_some()
+    if is_running
         && record.has_own_network()
         && let Err(error) = runtime.network.restore(&sandboxes::attachment(&record, &directory, &netns)).await
     {
@@ -104,8 +146,9 @@ async fn recover_sandbox(runtime: &Arc<Runtime>, record: SandboxRecord, director
     }
 
     let sandbox = Arc::new(Sandbox::new(record, directory));
-    sandbox.has_addresses.store(is_mounted || pause.is_some(), Ordering::Relaxed);
-    sandboxes::register(runtime, &sandbox, pause);
+    sandbox.has_addresses.store(is_running || named_netns::is_mounted(&netns), Ordering::Relaxed);
+    sandbox.is_ready.store(is_running, Ordering::Relaxed);
+    sandboxes::register(runtime, &sandbox);
 }
 
 /// Without this file of the built-in OCI runtime, no exec and no exec probe works.

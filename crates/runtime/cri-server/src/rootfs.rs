@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use host::files::descriptor_path;
 use image_store::{Layers, Store};
-use oci_runtime::mount_attributes;
+use oci_runtime::mount_trees;
 use offload::PathExt;
 use offload::fs::File;
 use pathrs::error::ErrorKind;
@@ -58,7 +58,7 @@ impl Mounter<'_> {
 
     /// Mounts an image read-only, and returns the path of `sub_path` in it.
     pub fn mount_image_volume(&self, index: usize, layers: &Layers, sub_path: &str) -> Result<PathBuf> {
-        let volume = self.create_directory(&format!("image-{index}"))?;
+        let volume = self.create_directory(&image_volume(index))?;
         self.with_layers(layers, |lower| {
             let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV;
             match lower {
@@ -122,10 +122,10 @@ impl Mounter<'_> {
         };
         let Some(user_namespace) = &self.user_namespace else { return mount_from(&self.layers_directory) };
 
-        let tree = mount_attributes::clone_tree(&self.layers_directory)?;
-        mount_attributes::map_ids(&tree, user_namespace)?;
+        let tree = mount_trees::clone_tree(&self.layers_directory)?;
+        mount_trees::map_ids(&tree, user_namespace)?;
         let mapped = self.create_directory("mapped-layers")?;
-        mount_attributes::attach(&tree, &mapped)?;
+        mount_trees::attach(&tree, &mapped)?;
 
         let mounted = mount_from(&mapped);
         // The overlay keeps its own reference.
@@ -147,6 +147,16 @@ fn copy_owner_and_mode(from: &Path, to: &Path) -> io::Result<()> {
     let original = from.stat()?;
     offload::fs::chown(to, Some(original.uid()), Some(original.gid()))?;
     offload::fs::set_permissions(to, original.permissions())
+}
+
+fn image_volume(index: usize) -> String {
+    format!("image-{index}")
+}
+
+/// Unmounts the root and the image volumes of the container in `directory`.
+pub fn unmount_overlays(directory: &Path, image_volumes: usize) -> Result<()> {
+    unmount(&directory.join(ROOTFS))?;
+    (0..image_volumes).try_for_each(|index| unmount(&directory.join(image_volume(index))))
 }
 
 /// Unmounts `path`, if it is a mount point.

@@ -1,6 +1,6 @@
 //! Compiled seccomp profiles. Nearly all containers share a few, and compiling one takes longer than the rest of a start.
 //!
-//! The OCI runtime compiles them, because libseccomp would leave megabytes in this process's heap.
+//! A short run of the binary compiles them, because libseccomp would leave megabytes in this process's heap.
 
 use std::collections::VecDeque;
 use std::path::Path;

@@ -15,12 +15,10 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use crate::error::blocking;
-use crate::handlers::{PROCESS_FILE, Start};
+use crate::handlers::Start;
 use crate::monitor::{self, Connection, Reader, Writer};
 use crate::records::NETWORK_NAMESPACE;
 use crate::runtime::Runtime;
-use crate::spec;
 use crate::state::Container;
 
 /// For each stream of `ExecSync`, so that both fit the 16 MiB that clients accept. The rest is discarded.
@@ -50,25 +48,10 @@ struct ExecDirectory {
 }
 
 impl ExecDirectory {
-    async fn create(
-        runtime: &Runtime,
-        container: &Container,
-        command: Vec<String>,
-        terminal: bool,
-    ) -> Result<Self> {
-        container.running_pid()?;
-        ensure!(!command.is_empty(), "no command specified");
-
-        let bundle = container.directory.clone();
+    fn create(runtime: &Runtime) -> Result<Self> {
         let path = runtime.layout.execs().join(runtime.entropy.uuid());
-        blocking(move || {
-            let process = spec::container::exec_process(spec::read(&bundle)?, command, terminal)?;
-            offload::fs::create_dir(&path)?;
-            let directory = Self { path };
-            offload::fs::write(directory.path.join(PROCESS_FILE), serde_json::to_vec(&process)?)?;
-            Ok(directory)
-        })
-        .await
+        offload::fs::create_dir(&path)?;
+        Ok(Self { path })
     }
 }
 
@@ -93,17 +76,19 @@ async fn start_exec(
     command: Vec<String>,
     kind: ExecKind,
 ) -> Result<Connection> {
-    let terminal = matches!(kind, ExecKind::Streaming { terminal: true, .. });
-    let files = ExecDirectory::create(runtime, &container, command, terminal).await?;
+    container.running_pid()?;
+    ensure!(!command.is_empty(), "no command specified");
+    let files = ExecDirectory::create(runtime)?;
 
     // The start completes even if the client leaves. Without its files, the monitor would lose track of the process.
     let (respond, response) = oneshot::channel();
     let owned_runtime = runtime.clone();
     runtime.operations.spawn_isolated(async move {
+        let directory = &files.path;
         let start = match kind {
-            ExecKind::Sync => Start::ExecSync { directory: &files.path },
+            ExecKind::Sync => Start::ExecSync { directory, command: &command },
             ExecKind::Streaming { stdin, terminal } => {
-                Start::Exec { directory: &files.path, stdin, terminal }
+                Start::Exec { directory, command: &command, stdin, terminal }
             }
         };
         let started =
@@ -114,7 +99,8 @@ async fn start_exec(
         }
     });
 
-    let (status, connection) = response.await.context("the start of the exec panicked")??;
+    let started = response.await.context("the start of the exec panicked")?;
+    let (status, connection) = started.context("failed to exec in container")?;
     ensure!(
         status.error.is_empty(),
         "failed to exec in container: unable to start container process: {}",

@@ -1,20 +1,16 @@
 //! A container's cgroup. Its path in the spec is absolute, and ends in `.scope` if systemd is to create it.
 
-use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
+use std::io;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use host::cgroup::{Hierarchy, Limits};
 use host::containers::device_filter::{self, AllowedDevice, DeviceKind};
-use libcgroups::common::{CgroupManager, ControllerOpt};
-use libcgroups::v2::manager::Manager;
-use oci_spec::runtime::{LinuxDeviceType, LinuxResources, Spec};
+use oci_spec::runtime::{LinuxDeviceType, LinuxHugepageLimit, LinuxResources, Spec};
 
 mod v1;
+mod v2;
 
 /// Where the hierarchies are.
 pub const MOUNT_POINT: &str = "/sys/fs/cgroup";
@@ -22,38 +18,47 @@ pub const MOUNT_POINT: &str = "/sys/fs/cgroup";
 const STANDARD_DEVICES: [(i32, i32); 8] = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (10, 200)];
 const PSEUDO_TERMINAL_MAJOR: i32 = 136;
 
-pub(crate) fn is_unified() -> bool {
-    Path::new(MOUNT_POINT).join("cgroup.controllers").exists()
+/// The hierarchies below [`MOUNT_POINT`].
+pub(crate) enum Layout {
+    Unified,
+    V1 {
+        roots: Vec<PathBuf>,
+        /// Hierarchies of cgroup v2 without controllers, as systemd mounts one.
+        hybrid_roots: Vec<PathBuf>,
+        /// With their targets, such as from `cpu` to `cpu,cpuacct`.
+        links: Vec<(PathBuf, PathBuf)>,
+    },
 }
 
-/// The root of each hierarchy. They are listed once, since this process lives for one start.
-pub(crate) fn hierarchies() -> io::Result<Vec<PathBuf>> {
-    static ROOTS: OnceLock<Vec<PathBuf>> = OnceLock::new();
+impl Layout {
+    fn detect() -> io::Result<Self> {
+        if Path::new(MOUNT_POINT).join("cgroup.controllers").exists() {
+            return Ok(Self::Unified);
+        }
 
-    if let Some(roots) = ROOTS.get() {
-        return Ok(roots.clone());
+        let (mut roots, mut hybrid_roots, mut links) = (Vec::new(), Vec::new(), Vec::new());
+        for entry in std::fs::read_dir(MOUNT_POINT)? {
+            let entry = entry?;
+            let path = entry.path();
+            if entry.file_type()?.is_symlink() {
+                let target = path.read_link()?;
+                links.push((path, target));
+            } else if path.join("tasks").exists() {
+                roots.push(path);
+            } else if path.join("cgroup.procs").exists() {
+                hybrid_roots.push(path);
+            }
+        }
+        Ok(Self::V1 { roots, hybrid_roots, links })
     }
-    let roots = list_hierarchies()?;
-    Ok(ROOTS.get_or_init(|| roots).clone())
-}
 
-fn list_hierarchies() -> io::Result<Vec<PathBuf>> {
-    if is_unified() {
-        return Ok(vec![MOUNT_POINT.into()]);
-    }
-
-    let mut roots = Vec::new();
-    for entry in std::fs::read_dir(MOUNT_POINT)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() && entry.path().join("cgroup.procs").exists() {
-            roots.push(entry.path());
+    /// Includes systemd's hierarchies, where the container would otherwise count as a part of Skiff's service.
+    fn all_roots(&self) -> Vec<PathBuf> {
+        match self {
+            Self::Unified => vec![MOUNT_POINT.into()],
+            Self::V1 { roots, hybrid_roots, .. } => [roots.as_slice(), hybrid_roots].concat(),
         }
     }
-    Ok(roots)
-}
-
-pub(crate) fn path_of(spec: &Spec) -> Option<&str> {
-    spec.linux().as_ref()?.cgroups_path().as_ref()?.to_str()
 }
 
 /// The directory of the cgroup `path` in the hierarchy at `root`.
@@ -61,91 +66,103 @@ pub fn directory(root: impl AsRef<Path>, path: &str) -> PathBuf {
     root.as_ref().join(path.trim_start_matches('/'))
 }
 
-fn resources_of(spec: &Spec) -> Result<&LinuxResources> {
-    spec.linux().as_ref().and_then(|linux| linux.resources().as_ref()).context("the spec has no resources")
+/// Changes the limits of the running container whose cgroup is `path`.
+pub fn update(path: &str, resources: &LinuxResources) -> Result<()> {
+    Cgroup::at(path)?.set_limits(resources)
 }
 
-/// Creates the cgroup with its limits, and moves this process into it.
-pub(crate) fn create_and_join(spec: &Spec) -> Result<()> {
-    let Some(path) = path_of(spec) else { return Ok(()) };
-    let resources = resources_of(spec)?;
-    let devices = allowed_devices(resources)?;
-
-    if path.ends_with(".scope") {
-        let oom_group = resources.unified().as_ref().and_then(|settings| settings.get("memory.oom.group"));
-        let scope_devices = if is_unified() { None } else { devices.as_deref() };
-        block_on(host::cgroup::start_scope(
-            path,
-            scope_devices,
-            oom_group.is_some_and(|value| value == "1"),
-        ))?;
-    }
-
-    if !is_unified() {
-        let cgroup = v1::Cgroup { roots: hierarchies()?, path };
-        cgroup.create_and_join()?;
-        if let Some(devices) = devices {
-            cgroup.allow_only(&devices)?;
-        }
-        return apply(path, resources);
-    }
-
-    Manager::new(MOUNT_POINT.into(), path.into())?.add_task(nix::unistd::getpid())?;
-    apply(path, resources)?;
-    // In a user namespace no filter can be attached, and no device node can be created.
-    if let Some(devices) = devices
-        && !libcontainer::utils::is_in_new_userns()?
-    {
-        device_filter::attach(&directory(MOUNT_POINT, path), &devices)
-            .context("failed to restrict devices")?;
-    }
-    Ok(())
+pub(crate) struct Cgroup<'a> {
+    pub path: &'a str,
+    pub layout: Layout,
 }
 
-/// Moves this process into the cgroup of a running container.
-pub(crate) fn join(spec: &Spec, init_pid: i32) -> Result<()> {
-    let Some(path) = path_of(spec) else { return Ok(()) };
-    for root in hierarchies()? {
-        match join_directory(&directory(&root, path)) {
-            // A container that runs systemd or Docker has created children, and only leaves take processes.
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
-                let cgroups = std::fs::read(format!("/proc/{init_pid}/cgroup"))?;
-                let mut lines = cgroups.split(|byte| *byte == b'\n');
-                let leaf = lines.find_map(|line| line.strip_prefix(b"0::/")).ok_or(error)?;
-                join_directory(&root.join(OsStr::from_bytes(leaf)))?;
+impl<'a> Cgroup<'a> {
+    /// `None` on a node without cgroups of its own.
+    pub fn of(spec: &'a Spec) -> Result<Option<Self>> {
+        let Some(path) = spec.linux().as_ref().and_then(|linux| linux.cgroups_path().as_ref()) else {
+            return Ok(None);
+        };
+        Self::at(path.to_str().context("the cgroup's path is not UTF-8")?).map(Some)
+    }
+
+    fn at(path: &'a str) -> Result<Self> {
+        Ok(Self { path, layout: Layout::detect().context("failed to list the cgroup hierarchies")? })
+    }
+
+    pub fn directories(&self) -> Vec<PathBuf> {
+        self.layout.all_roots().iter().map(|root| directory(root, self.path)).collect()
+    }
+
+    fn is_scope(&self) -> bool {
+        self.path.ends_with(".scope")
+    }
+
+    fn is_unified(&self) -> bool {
+        matches!(self.layout, Layout::Unified)
+    }
+
+    /// Creates it with its limits. A scope cannot be empty, so it gets a run of `launcher`, whose standard input is returned.
+    pub fn create(
+        &self,
+        spec: &Spec,
+        launcher: &Path,
+        is_in_user_namespace: bool,
+    ) -> Result<Option<UnixStream>> {
+        let resources = spec.linux().as_ref().and_then(|linux| linux.resources().as_ref());
+        let resources = resources.context("the spec has no resources")?;
+        let devices = allowed_devices(resources)?;
+        let holder =
+            self.is_scope().then(|| self.start_scope(launcher, resources, devices.as_deref())).transpose()?;
+
+        if self.is_unified() {
+            let directory = directory(MOUNT_POINT, self.path);
+            if !self.is_scope() {
+                v2::create(Path::new(MOUNT_POINT), &directory)?;
             }
-            joined => joined?,
+            // In a user namespace no filter can be attached, and no device node can be created.
+            if !is_in_user_namespace && let Some(devices) = &devices {
+                device_filter::attach(&directory, devices).context("failed to restrict devices")?;
+            }
+        } else {
+            let cgroup = v1::Cgroup { roots: self.layout.all_roots(), path: self.path };
+            cgroup.create()?;
+            if let Some(devices) = &devices {
+                cgroup.allow_only(devices)?;
+            }
         }
-    }
-    Ok(())
-}
 
-fn join_directory(directory: &Path) -> io::Result<()> {
-    // This process has one thread. Moving that alone, as cgroup v1 allows, spares a lock that stops every fork on the host.
-    match File::options().write(true).open(directory.join("tasks")) {
-        Ok(mut tasks) => tasks.write_all(b"0"),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            std::fs::write(directory.join("cgroup.procs"), "0")
+        self.set_limits(resources)?;
+        Ok(holder)
+    }
+
+    fn start_scope(
+        &self,
+        launcher: &Path,
+        resources: &LinuxResources,
+        devices: Option<&[AllowedDevice]>,
+    ) -> Result<UnixStream> {
+        let oom_group = resources.unified().as_ref().and_then(|settings| settings.get("memory.oom.group"));
+        let oom_kills_all = oom_group.is_some_and(|value| value == "1");
+        let devices = if self.is_unified() { None } else { devices };
+
+        let (pid, input) = host::containers::spawn_scope_holder(launcher)?;
+        block_on(host::cgroup::start_scope(self.path, pid, devices, oom_kills_all))?;
+        Ok(input)
+    }
+
+    fn set_limits(&self, resources: &LinuxResources) -> Result<()> {
+        let unified_directory = directory(MOUNT_POINT, self.path);
+        let hierarchy = if self.is_unified() {
+            v2::set_limits(&unified_directory, resources)?;
+            Hierarchy::V2(MOUNT_POINT.into())
+        } else {
+            v1::Cgroup { roots: self.layout.all_roots(), path: self.path }.set_limits(resources)?;
+            Hierarchy::V1(Default::default())
+        };
+        if !self.is_scope() {
+            return Ok(());
         }
-        Err(error) => Err(error),
-    }
-}
 
-/// Changes the limits of a running container.
-pub(crate) fn update(spec: &Spec, resources: &LinuxResources) -> Result<()> {
-    apply(path_of(spec).context("it has no cgroup")?, resources)
-}
-
-fn apply(path: &str, resources: &LinuxResources) -> Result<()> {
-    if is_unified() {
-        let options =
-            ControllerOpt { resources, disable_oom_killer: false, oom_score_adj: None, freezer_state: None };
-        Manager::new(MOUNT_POINT.into(), path.into())?.apply(&options)?;
-    } else {
-        v1::Cgroup { roots: hierarchies()?, path }.set_limits(resources)?;
-    }
-
-    if path.ends_with(".scope") {
         let cpu = resources.cpu().clone().unwrap_or_default();
         let limits = Limits {
             cpu_shares: cpu.shares(),
@@ -154,14 +171,21 @@ fn apply(path: &str, resources: &LinuxResources) -> Result<()> {
             memory: resources.memory().and_then(|memory| memory.limit()),
             pids: None,
         };
-        block_on(host::cgroup::record_scope_limits(&Hierarchy::detect()?, path, &limits))?;
-
+        block_on(host::cgroup::record_scope_limits(&hierarchy, self.path, &limits))?;
         // systemd has just reset what it has no property for.
-        for (file, value) in resources.unified().iter().flatten() {
-            std::fs::write(directory(MOUNT_POINT, path).join(file), value)?;
-        }
+        v2::set_unified(&unified_directory, resources)
     }
-    Ok(())
+}
+
+fn read(file: &Path) -> Result<String> {
+    std::fs::read_to_string(file).with_context(|| format!("failed to read {file:?}"))
+}
+
+/// It becomes a part of a file's name.
+fn valid_page_size(pages: &LinuxHugepageLimit) -> Result<&str> {
+    let size = pages.page_size();
+    ensure!(size.bytes().all(|byte| byte.is_ascii_alphanumeric()), "invalid huge page size {size:?}");
+    Ok(size)
 }
 
 /// The standard devices and those of the spec; `None` if all are allowed.
@@ -196,7 +220,7 @@ fn allowed_devices(resources: &LinuxResources) -> Result<Option<Vec<AllowedDevic
     Ok(Some(allowed))
 }
 
-/// Starts no thread, so the process can still fork.
+/// The caller is on one of tokio's threads for blocking work.
 fn block_on(call: impl Future<Output = io::Result<()>>) -> io::Result<()> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(call)
+    tokio::runtime::Handle::current().block_on(call)
 }

@@ -1,36 +1,30 @@
-//! The built-in OCI runtime: a short-lived, single-threaded run of Skiff's binary that starts one process from a bundle,
-//! with runc's command line. It runs the specs that `cri-server` writes, and is not meant for others.
+//! The runtime's side of the built-in OCI runtime. It creates a container's cgroup, and turns its spec into a plan, which the
+//! launcher (`host`'s `monitor/launcher`) carries out. It takes the specs that `cri-server` writes, and is not meant for others.
 //!
-//! libcontainer sets up namespaces, AppArmor and capabilities, and libcgroups the limits on cgroup v2.
-//! Their builders differ from runc in ways that weaken isolation, so this crate calls the steps itself, and mounts
-//! the root file system. ADR 40 has the list.
+//! Every call blocks. Modules by layer, with imports pointing down:
+//!
+//! - entry points: `launcher`, and `command` for the rare work that needs a process of its own
+//! - `plan`, which is pure, and `sysctls`
+//! - means: `cgroup`, `seccomp`, `namespaces`, `empty_namespace`, `mount_trees`
 
 #[macro_use]
 extern crate printing;
 
 pub mod cgroup;
 mod command;
-mod copy_up;
-mod detached_root;
-mod devices;
-pub mod executable;
-mod hooks;
-mod launch;
-pub mod mount_attributes;
-mod mount_points;
-mod mounts;
+mod empty_namespace;
+mod launcher;
+pub mod mount_trees;
 pub mod namespaces;
-mod process;
-mod rootfs;
+mod plan;
 mod seccomp;
-mod sysctls;
-mod terminal;
+pub mod sysctls;
 
-pub use command::{SUBCOMMAND, run_if_launcher};
+pub use command::{helper_command, run_if_helper};
+pub use host::containers::plan::INIT_FILE;
+pub use launcher::Launcher;
 
 /// The spec in a bundle.
 pub const SPEC_FILE: &str = "config.json";
-/// Identifies the container's first process, in the bundle.
-pub const INIT_FILE: &str = "init";
 /// The compiled seccomp profile in a bundle, as the kernel takes it.
 pub const SECCOMP_FILE: &str = "seccomp.bpf";

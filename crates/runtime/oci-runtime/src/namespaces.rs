@@ -1,28 +1,14 @@
-//! The namespaces that exist before a process starts: creating them, and joining them by path.
+//! The namespaces that exist before a process starts: creating them, and their paths.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
-use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use nix::sched::CloneFlags;
 use oci_spec::runtime::{LinuxIdMapping, LinuxNamespace, LinuxNamespaceType, Spec};
 use rustix::process::WaitOptions;
-
-/// Creates a network namespace that lives for as long as `path` is mounted.
-pub fn create_network(path: &Path) -> Result<()> {
-    // The thread is left in the new namespace, so it must not be one of a pool.
-    let created = std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, || {
-            nix::sched::unshare(CloneFlags::CLONE_NEWNET)?;
-            pin(Path::new("/proc/thread-self/ns/net"), path)
-        });
-        thread.context("cannot start a thread")?.join().map_err(|_| anyhow!("the thread panicked"))?
-    });
-    created.context("failed to create a network namespace")
-}
 
 /// The file of one of a process's namespaces.
 #[must_use]
@@ -82,27 +68,4 @@ fn pin(namespace: &Path, path: &Path) -> Result<()> {
 
 pub(crate) fn find(spec: &Spec, kind: LinuxNamespaceType) -> Option<&LinuxNamespace> {
     spec.linux().as_ref()?.namespaces().as_ref()?.iter().find(|namespace| namespace.typ() == kind)
-}
-
-fn all_mut(spec: &mut Spec) -> impl Iterator<Item = &mut LinuxNamespace> {
-    spec.linux_mut().iter_mut().flat_map(|linux| linux.namespaces_mut()).flatten()
-}
-
-/// Changes the spec to join a running container's namespaces. libcontainer's own exec leaves out the user namespace.
-pub(crate) fn join_all_of(pid: i32, spec: &mut Spec) {
-    for namespace in all_mut(spec) {
-        namespace.set_path(Some(path_of_process(pid, namespace.typ())));
-    }
-}
-
-/// Opens the namespaces to be joined, and names them by descriptor: their paths cannot be opened from a user namespace.
-pub(crate) fn open_joined(spec: &mut Spec) -> Result<Vec<File>> {
-    let mut files = Vec::new();
-    for namespace in all_mut(spec) {
-        let Some(path) = namespace.path() else { continue };
-        let file = File::open(path).with_context(|| format!("failed to open the namespace {path:?}"))?;
-        namespace.set_path(Some(format!("/proc/self/fd/{}", file.as_raw_fd()).into()));
-        files.push(file);
-    }
-    Ok(files)
 }

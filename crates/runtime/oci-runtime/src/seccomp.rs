@@ -1,4 +1,4 @@
-//! Compiles a seccomp profile so that it means what it does in runc, and loads it.
+//! Compiles a seccomp profile so that it means what it does in runc.
 //!
 //! Compiling costs more than all the rest of a start, so the bundle comes with the program.
 
@@ -7,59 +7,44 @@ use std::io::{self, Read as _, Seek as _};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use host::containers::plan::Filter;
 use host::containers::seccomp;
 use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 use oci_spec::runtime::{
     LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompFilterFlag, LinuxSeccompOperator,
-    LinuxSyscall,
+    LinuxSyscall, Spec,
 };
 use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 
 use crate::SECCOMP_FILE;
 
-/// A profile that is ready to be loaded.
-pub struct Filter {
-    program: Vec<u8>,
-    flags: u32,
-    /// The highest system call that the profile names, if later ones must fail with ENOSYS.
-    last_known_syscall: Option<u32>,
+pub fn profile_of(spec: &Spec) -> Option<&LinuxSeccomp> {
+    spec.linux().as_ref()?.seccomp().as_ref()
 }
 
-impl Filter {
-    /// The filter of the container that has this profile and bundle.
-    pub fn of_bundle(profile: &LinuxSeccomp, bundle: &Path) -> Result<Filter> {
-        let program = match std::fs::read(bundle.join(SECCOMP_FILE)) {
-            // Stored data: an earlier release has created the container.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => compile(profile)?,
-            read => read.context("failed to read the container's seccomp program")?,
-        };
-        Ok(Filter::new(profile, program))
+/// The filters of the container that has this spec and bundle, in the order in which they are loaded.
+pub fn filters_of(spec: &Spec, bundle: &Path) -> Result<Vec<Filter>> {
+    let Some(profile) = profile_of(spec) else { return Ok(Vec::new()) };
+
+    // Without this default, older kernels turn on a costly mitigation for every filtered process.
+    let flags = profile.flags().as_deref().unwrap_or(&[LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow]);
+    let flags = flags.iter().fold(0, |all, flag| all | kernel_flag(*flag));
+    let mut filters = vec![seccomp::from_exported(&program_of(profile, bundle)?, flags)?];
+
+    // C libraries fall back from a new system call only on ENOSYS, so EPERM would break images newer than the profile.
+    if profile.default_action() == LinuxSeccompAction::ScmpActErrno && allows_further_filters(profile) {
+        let numbers = profile.syscalls().iter().flatten().flat_map(known_syscalls).map(i32::from);
+        filters.push(seccomp::hide_newer_syscalls(numbers.max().unwrap_or(0).max(0).cast_unsigned()));
     }
+    Ok(filters)
+}
 
-    fn new(profile: &LinuxSeccomp, program: Vec<u8>) -> Filter {
-        // Without this default, older kernels turn on a costly mitigation for every filtered process.
-        let flags =
-            profile.flags().as_deref().unwrap_or(&[LinuxSeccompFilterFlag::SeccompFilterFlagSpecAllow]);
-        let flags = flags.iter().fold(0, |all, flag| all | kernel_flag(*flag));
-
-        // C libraries fall back from a new system call only on ENOSYS, so EPERM would break images newer than the profile.
-        let mut last_known_syscall = None;
-        if profile.default_action() == LinuxSeccompAction::ScmpActErrno && allows_further_filters(profile) {
-            let numbers = profile.syscalls().iter().flatten().flat_map(known_syscalls).map(i32::from);
-            last_known_syscall = Some(numbers.max().unwrap_or(0).max(0).cast_unsigned());
-        }
-
-        Filter { program, flags, last_known_syscall }
-    }
-
-    /// Applies the filter to this process, which needs `no_new_privs` or CAP_SYS_ADMIN.
-    pub fn load(&self) -> Result<()> {
-        seccomp::load(&self.program, self.flags).context("failed to load the seccomp profile")?;
-        if let Some(number) = self.last_known_syscall {
-            seccomp::hide_newer_syscalls(number)?;
-        }
-        Ok(())
+fn program_of(profile: &LinuxSeccomp, bundle: &Path) -> Result<Vec<u8>> {
+    match std::fs::read(bundle.join(SECCOMP_FILE)) {
+        // Stored data: an earlier release has created the container.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => compile(profile),
+        read => read.context("failed to read the container's seccomp program"),
     }
 }
 
@@ -124,6 +109,8 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction> 
         "the seccomp action SCMP_ACT_NOTIFY needs a RuntimeClass with runc or crun"
     );
 
+    let takes_errno = matches!(action, LinuxSeccompAction::ScmpActErrno | LinuxSeccompAction::ScmpActTrace);
+    ensure!(takes_errno || errno.is_none(), "the seccomp action {action} takes no error number");
     let errno = errno.map_or(Errno::PERM.raw_os_error(), u32::cast_signed);
     Ok(ScmpAction::from_str(&action.to_string(), Some(errno))?)
 }
@@ -156,7 +143,7 @@ fn comparison(argument: &LinuxSeccompArg) -> Result<ScmpArgCompare> {
         LinuxSeccompOperator::ScmpCmpEq => (ScmpCompareOp::Equal, value),
         LinuxSeccompOperator::ScmpCmpGe => (ScmpCompareOp::GreaterEqual, value),
         LinuxSeccompOperator::ScmpCmpGt => (ScmpCompareOp::Greater, value),
-        // The mask is `value`. libcontainer takes it from `valueTwo`, which lets `clone` create namespaces.
+        // The mask is `value`. Taken from `valueTwo`, it would let `clone` create namespaces.
         LinuxSeccompOperator::ScmpCmpMaskedEq => {
             (ScmpCompareOp::MaskedEqual(value), argument.value_two().unwrap_or(0))
         }
@@ -184,12 +171,12 @@ mod tests {
         let profile = profile(json!([deny_personality(&[8])]));
         let bundle = tempfile::tempdir().unwrap();
 
-        let compiled = Filter::of_bundle(&profile, bundle.path()).unwrap().program;
+        let compiled = program_of(&profile, bundle.path()).unwrap();
         assert_eq!(compile(&profile).unwrap(), compiled);
 
         // With the file, the profile is not compiled again.
         std::fs::write(bundle.path().join(SECCOMP_FILE), &compiled).unwrap();
-        assert_eq!(Filter::of_bundle(&self::profile(json!([])), bundle.path()).unwrap().program, compiled);
+        assert_eq!(program_of(&self::profile(json!([])), bundle.path()).unwrap(), compiled);
     }
 
     #[test]

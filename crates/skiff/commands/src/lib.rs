@@ -75,8 +75,8 @@ const MIN_OPEN_FILES: u64 = 65_536;
 pub fn main() -> ExitCode {
     host::process::keep_exit_statuses();
 
-    // A process that creates a container must have no threads and no log of its own.
-    if let Some(exit_code) = cri_server::run_if_launcher().or_else(cri_server::run_if_cni_plugin) {
+    // The runtime's helpers must have no threads and no log of their own.
+    if let Some(exit_code) = cri_server::run_if_helper().or_else(cri_server::run_if_cni_plugin) {
         return exit_code;
     }
 

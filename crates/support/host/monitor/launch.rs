@@ -26,19 +26,23 @@ pub struct Process {
     pub log: Option<Log>,
 }
 
-/// `executable` is a mount that lasts while it is open, which must be no longer than the start.
+/// The first of the `descriptors` is a mount that lasts while it is open, which must be no longer than the start.
 #[expect(clippy::disallowed_methods, reason = "starting the OCI runtime is this program's job")]
-pub fn start(options: &Options, executable: Option<OwnedFd>) -> io::Result<Process> {
+pub fn start(options: &Options, descriptors: Vec<OwnedFd>) -> io::Result<Process> {
     let [program, arguments @ .., id] = options.command.as_slice() else {
         return Err(io::Error::other("the OCI runtime's command is incomplete"));
     };
     let log = options.log.as_deref().map(Log::open).transpose()?;
 
-    let mut command = match &executable {
+    let mut command = match descriptors.first() {
         Some(file) => Command::new(format!("/proc/self/fd/{}", file.as_raw_fd())),
         None => Command::new(program),
     };
     command.args(arguments);
+    for descriptor in descriptors.iter().skip(1) {
+        system::processes::pass_on(descriptor)?;
+        command.arg("--descriptor").arg(descriptor.as_raw_fd().to_string());
+    }
     let console = options.terminal.then(|| UnixListener::bind(CONSOLE_SOCKET)).transpose()?;
     if console.is_some() {
         // The real path may be too long for a socket address.

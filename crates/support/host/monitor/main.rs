@@ -3,12 +3,18 @@
 //!
 //! One stays behind for every container, so it is a program of its own, with one thread and no library but `std`.
 //! `build.rs` compiles it. It works in the directory of its process, and its standard input is a socket to the runtime.
+//!
+//! The built-in OCI runtime is a second run of this program, as the `launcher`. That way the binary carries one C library for both.
 
 mod clients;
 mod launch;
+mod launcher;
 mod log;
 mod oom;
 mod options;
+#[path = "../src/containers/plan.rs"]
+#[cfg_attr(not(test), expect(dead_code, reason = "only the runtime encodes a plan"))]
+mod plan;
 #[path = "../src/containers/protocol.rs"]
 #[cfg_attr(not(test), expect(dead_code, reason = "only the runtime decodes a status"))]
 mod protocol;
@@ -27,6 +33,9 @@ use options::{Options, Role};
 use protocol::Status;
 
 fn main() -> ExitCode {
+    if let Some(code) = launcher::run_if_requested() {
+        return code;
+    }
     match Options::parse(std::env::args_os().skip(1)).and_then(|options| run(&options)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -38,9 +47,13 @@ fn main() -> ExitCode {
 
 fn run(options: &Options) -> io::Result<()> {
     std::env::set_current_dir(&options.directory)?;
-    system::become_session_leader_and_subreaper()?;
+    system::become_session_leader()?;
+    system::become_subreaper()?;
     let runtime = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let executable = options.receives_executable.then(|| system::receive_descriptor(&runtime)).transpose()?;
+    let descriptors =
+        (0..options.descriptors).map(|_| system::receive_descriptor(&runtime)).collect::<Result<_, _>>()?;
+    // The last user of an overlay syncs the whole file system below it. In the container's process, that would delay the exit.
+    let _root = options.root.as_ref().map(File::open).transpose()?;
 
     let is_container = options.role == Role::Container;
     // Binding fails if the socket exists, so a container cannot be started twice.
@@ -51,7 +64,7 @@ fn run(options: &Options) -> io::Result<()> {
 
     let mut status = Status::default();
     let started_at = system::now();
-    match launch::start(options, executable) {
+    match launch::start(options, descriptors) {
         Ok(process) => {
             status.pid = process.pid;
             status.started_at = started_at;

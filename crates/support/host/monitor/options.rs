@@ -38,8 +38,10 @@ pub struct Options {
     pub foreground: bool,
     /// The command only creates the process. Its words before `create` are then run again with `start`.
     pub starts_separately: bool,
-    /// The OCI runtime's program is a descriptor, which is the first thing that the runtime sends.
-    pub receives_executable: bool,
+    /// How many the runtime sends first. The first is the OCI runtime's program, which inherits the others.
+    pub descriptors: usize,
+    /// The container's root, which is kept open until its exit is reported.
+    pub root: Option<PathBuf>,
     pub command: Vec<OsString>,
 }
 
@@ -59,7 +61,8 @@ impl Options {
                 Some("--terminal") => options.terminal = true,
                 Some("--foreground") => options.foreground = true,
                 Some("--start-separately") => options.starts_separately = true,
-                Some("--receive-executable") => options.receives_executable = true,
+                Some("--receive-descriptor") => options.descriptors += 1,
+                Some("--root") => options.root = arguments.next().map(PathBuf::from),
                 Some("--") => {
                     options.command = arguments.collect();
                     return Ok(options);

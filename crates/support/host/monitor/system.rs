@@ -1,5 +1,13 @@
-//! The system calls that `std` lacks. Their constants and layouts are the same on x86-64 and arm64.
+//! The system calls that `std` lacks. Except for those in `architecture`, their constants and layouts are the same on x86-64 and
+//! arm64. The submodules are the launcher's.
 #![expect(unsafe_code, reason = "the monitor is built without libraries")]
+
+#[path = "../src/containers/architecture.rs"]
+mod architecture;
+pub mod files;
+pub mod mounts;
+pub mod privileges;
+pub mod processes;
 
 use std::fs::File;
 use std::io::{self, IoSliceMut, Write};
@@ -68,11 +76,19 @@ unsafe extern "C" {
     fn ioctl(descriptor: i32, request: u64, ...) -> i32;
     fn syscall(number: i64, ...) -> i64;
     fn poll(descriptors: *mut Polled, count: usize, milliseconds: i32) -> i32;
+    fn sendmsg(socket: i32, message: &MessageHeader<'_, '_>, flags: i32) -> isize;
     fn recvmsg(socket: i32, message: &mut MessageHeader<'_, '_>, flags: i32) -> isize;
 }
 
 fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
+}
+
+impl<'a, 'b> MessageHeader<'a, 'b> {
+    fn new(vector: &'a mut IoSliceMut<'b>, control: &'a mut DescriptorMessage) -> Self {
+        let control_length = size_of::<DescriptorMessage>();
+        Self { name: 0, name_length: 0, vector, vector_length: 1, control, control_length, flags: 0 }
+    }
 }
 
 impl Polled {
@@ -96,7 +112,7 @@ impl Polled {
 }
 
 pub fn wait_for(polled: &mut [Polled], timeout: Option<Duration>) -> io::Result<()> {
-    let milliseconds = timeout.map_or(-1, |timeout| timeout.as_millis() as i32);
+    let milliseconds = timeout.map_or(-1, |timeout| i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX));
     // SAFETY: the pointer and the count describe the slice.
     match check(unsafe { poll(polled.as_mut_ptr(), polled.len(), milliseconds) }) {
         Err(error) if error.kind() != io::ErrorKind::Interrupted => Err(error),
@@ -104,10 +120,18 @@ pub fn wait_for(polled: &mut [Polled], timeout: Option<Duration>) -> io::Result<
     }
 }
 
-pub fn become_session_leader_and_subreaper() -> io::Result<()> {
-    check(setsid())?;
-    // SAFETY: this option takes one integer.
-    check(unsafe { prctl(PR_SET_CHILD_SUBREAPER, 1_u64) }).map(drop)
+/// For options whose only argument is an integer.
+fn set_option(option: i32, value: u64) -> io::Result<()> {
+    // SAFETY: such an option reads no memory.
+    check(unsafe { prctl(option, value, 0_u64, 0_u64, 0_u64) }).map(drop)
+}
+
+pub fn become_session_leader() -> io::Result<()> {
+    check(setsid()).map(drop)
+}
+
+pub fn become_subreaper() -> io::Result<()> {
+    set_option(PR_SET_CHILD_SUBREAPER, 1)
 }
 
 /// Blocks all signals, so that `pkill skiff` does not end a container's logging. Returns a file that reports SIGCHLD.
@@ -149,18 +173,23 @@ pub fn resize_terminal(terminal: &File, width: u16, height: u16) -> io::Result<(
     check(unsafe { ioctl(terminal.as_raw_fd(), TIOCSWINSZ, &[height, width, 0, 0]) }).map(drop)
 }
 
+pub fn send_descriptor(socket: &UnixStream, file: &File) -> io::Result<()> {
+    let length = std::mem::offset_of!(DescriptorMessage, descriptor) + size_of::<i32>();
+    let mut control =
+        DescriptorMessage { length, level: SOL_SOCKET, kind: SCM_RIGHTS, descriptor: file.as_raw_fd() };
+    // A descriptor travels only with data.
+    let mut text = [0];
+    let mut vector = IoSliceMut::new(&mut text);
+    let header = MessageHeader::new(&mut vector, &mut control);
+    // SAFETY: the header's lengths are those of the buffers that it refers to.
+    check(unsafe { sendmsg(socket.as_raw_fd(), &header, 0) } as i32).map(drop)
+}
+
 pub fn receive_descriptor(socket: &UnixStream) -> io::Result<OwnedFd> {
     let mut text = [0; 64];
+    let mut vector = IoSliceMut::new(&mut text);
     let mut control = DescriptorMessage::default();
-    let mut header = MessageHeader {
-        name: 0,
-        name_length: 0,
-        vector: &mut IoSliceMut::new(&mut text),
-        vector_length: 1,
-        control: &mut control,
-        control_length: size_of::<DescriptorMessage>(),
-        flags: 0,
-    };
+    let mut header = MessageHeader::new(&mut vector, &mut control);
 
     // SAFETY: the header's lengths are those of the buffers that it refers to.
     check(unsafe { recvmsg(socket.as_raw_fd(), &mut header, MSG_CMSG_CLOEXEC) } as i32)?;

@@ -1,7 +1,7 @@
 //! Bind mounts that give a directory a second path, with control over which later mounts appear at both.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -55,23 +55,47 @@ pub(crate) fn bind_private(source: &Path, at: &Path) -> io::Result<()> {
     Ok(())
 }
 
-#[expect(unsafe_code, reason = "rustix has no mount_setattr")]
 fn private_copy(source: &Path) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let copy = offload::in_place(|| rustix::mount::open_tree(CWD, source, flags))?;
+    change_mount(&copy, Change::Private)?;
+    Ok(copy)
+}
 
-    let attributes =
-        libc::mount_attr { attr_set: 0, attr_clr: 0, propagation: libc::MS_PRIVATE, userns_fd: 0 };
+/// A change of one mount.
+#[derive(Clone, Copy)]
+pub enum Change<'a> {
+    /// Nothing propagates to it or from it.
+    Private,
+    /// Nothing can be written through it.
+    ReadOnly,
+    /// Its files appear with the same owners inside this user namespace as they have on disk.
+    MapIds(BorrowedFd<'a>),
+}
+
+/// Changes the mount whose root is `mount`. Needs Linux 5.12.
+#[expect(unsafe_code, reason = "rustix has no mount_setattr")]
+pub fn change_mount(mount: &OwnedFd, change: Change<'_>) -> io::Result<()> {
+    let mut attributes = libc::mount_attr { attr_set: 0, attr_clr: 0, propagation: 0, userns_fd: 0 };
+    match change {
+        Change::Private => attributes.propagation = libc::MS_PRIVATE,
+        Change::ReadOnly => attributes.attr_set = libc::MOUNT_ATTR_RDONLY,
+        Change::MapIds(user_namespace) => {
+            attributes.attr_set = libc::MOUNT_ATTR_IDMAP;
+            attributes.userns_fd = user_namespace.as_raw_fd() as u64;
+        }
+    }
+
     // SAFETY: the kernel only reads the path and the attributes, which outlive the call and have the stated size.
     let result = unsafe {
         libc::syscall(
             libc::SYS_mount_setattr,
-            copy.as_raw_fd(),
+            mount.as_raw_fd(),
             c"".as_ptr(),
             libc::AT_EMPTY_PATH,
             &raw const attributes,
             size_of_val(&attributes),
         )
     };
-    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(copy) }
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -80,7 +80,7 @@ mod tests {
         let script = write_script(&directory);
         let mut writer = keep_busy(&script);
 
-        let connection = crate::containers::spawn_monitor(&script, &[], directory.path(), None);
+        let connection = crate::containers::spawn_monitor(&script, &[], directory.path(), &[]);
         writer.wait().expect("sleep exits");
         connection.expect("it starts");
     }

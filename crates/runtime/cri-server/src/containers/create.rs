@@ -132,7 +132,7 @@ impl Bundle {
             node: &runtime.node,
             sandbox: &sandbox.record,
             sandbox_directory: &sandbox.directory,
-            pause_pid: pause.pid,
+            pause_pid: pause.map(|pause| pause.pid),
             target_pid: target_pid(runtime, &record)?,
             container: &record,
             image: &image.config,
@@ -155,7 +155,7 @@ impl Bundle {
         record.image_reference = image.reference;
 
         // The record comes last: after a crash, recovery removes a directory that has none.
-        records::write(directory, &record)?;
+        records::write_container(directory, &record, &sandbox.record)?;
         let layers = runtime.images.retain_layers(&record.layers);
         Ok((record, layers))
     }

@@ -21,9 +21,10 @@ pub use exit::{finish, release_process_resources, watch};
 use crate::error::blocking;
 use crate::handlers::{self, Start};
 use crate::monitor::{self, Connection, Delivery};
+use crate::records::ContainerRecord;
 use crate::runtime::Runtime;
 use crate::state::{Container, Sandbox};
-use crate::{records, signals, spec};
+use crate::{records, rootfs, signals, spec};
 
 /// A process can survive SIGKILL for as long as it waits for a dead disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(110);
@@ -44,6 +45,7 @@ pub async fn start(runtime: Arc<Runtime>, request: StartContainerRequest) -> Res
             container.status.send_replace(status);
             runtime.publish(sandbox.id(), container.id(), ContainerEventType::ContainerStartedEvent);
             runtime.watchers.spawn_boxed(watch(runtime.clone(), container.clone(), Some(connection)));
+            release_host_mounts(&container).await;
             Ok(())
         }
         Err(error) => {
@@ -58,6 +60,25 @@ pub async fn start(runtime: Arc<Runtime>, request: StartContainerRequest) -> Res
             finish(&runtime, &container, status).await;
             bail!(message)
         }
+    }
+}
+
+/// A running container has copies of its overlays. On the host, they would only slow down all that reads or copies the mount table.
+async fn release_host_mounts(container: &Container) {
+    // External OCI runtimes and hooks look for the root at the spec's path.
+    let ContainerRecord { instance, config, .. } = &container.record;
+    if instance.program.is_some() || instance.has_poststop_hooks {
+        return;
+    }
+
+    let directory = container.directory.clone();
+    let image_volumes = config.mounts.iter().filter(|mount| mount.image.is_some()).count();
+    if let Err(error) = blocking(move || rootfs::unmount_overlays(&directory, image_volumes)).await {
+        tracing::warn!(
+            id = container.id(),
+            error = format!("{error:#}"),
+            "failed to unmount a container's root"
+        );
     }
 }
 
@@ -158,17 +179,15 @@ pub async fn reopen_log(runtime: Arc<Runtime>, request: ReopenContainerLogReques
 
 pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerResourcesRequest) -> Result<()> {
     let container = runtime.containers.get(&request.container_id)?;
+    let sandbox = runtime.sandboxes.get(&container.record.sandbox_id)?;
     let _operation = container.operation.lock().await;
     let resources = spec::resources::merge(&container.resources.lock(), &request.linux.unwrap_or_default());
     let mut limits = spec::resources::build(&runtime.node, &resources)?;
 
     let mut record = container.record.clone();
     let directory = container.directory.clone();
-    if container.state() == ContainerState::ContainerRunning && record.instance.cgroup.is_some() {
-        let file = directory.join("resources.json");
-        tokio::fs::write(&file, serde_json::to_vec(&limits)?).await?;
-        let args = ["update".as_ref(), "--resources".as_ref(), file.as_os_str()];
-        runtime.handlers.run(&record.instance, &directory, &args, &[]).await?;
+    if container.state() == ContainerState::ContainerRunning {
+        runtime.handlers.update(&record.instance, &directory, limits.clone()).await?;
     }
 
     // A container that has not started takes its limits from the spec, and a restarted runtime reads them from the
@@ -180,7 +199,7 @@ pub async fn update_resources(runtime: Arc<Runtime>, request: UpdateContainerRes
         limits.set_devices(current.devices_mut().take());
         *current = limits;
         spec::write(&directory, &spec)?;
-        records::write(&directory, &record)
+        records::write_container(&directory, &record, &sandbox.record)
     })
     .await?;
 

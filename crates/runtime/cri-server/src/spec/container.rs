@@ -12,6 +12,7 @@ use super::{
     add_namespace, capabilities, cdi, devices, linux_mut, mounts, process_mut, resources, seccomp,
     set_variables, users,
 };
+use crate::shared::{IPC, Kind, NETWORK, UTS};
 
 const TERMINAL_VARIABLE: &str = "TERM=xterm";
 
@@ -60,11 +61,10 @@ pub fn build(inputs: &Inputs<'_>) -> Result<Spec> {
 }
 
 /// An exec differs from the container's first process only in its command and terminal.
-pub fn exec_process(mut spec: Spec, command: Vec<String>, terminal: bool) -> Result<Process> {
-    let mut process = spec.process_mut().take().context("the spec has no process")?;
+pub fn turn_into_exec(spec: &mut Spec, command: Vec<String>, terminal: bool) {
+    let process = process_mut(spec);
     process.set_args(Some(command)).set_terminal(Some(terminal));
-    set_variables(&mut process, terminal.then(|| TERMINAL_VARIABLE.to_owned()));
-    Ok(process)
+    set_variables(process, terminal.then(|| TERMINAL_VARIABLE.to_owned()));
 }
 
 fn set_command(process: &mut Process, inputs: &Inputs<'_>) -> Result<()> {
@@ -112,25 +112,31 @@ fn add_namespaces(
     context: &LinuxContainerSecurityContext,
 ) -> Result<()> {
     let own = context.namespace_options.clone().unwrap_or_default();
-    let of_pod = inputs.sandbox.namespaces();
     let user_namespace = own.userns_options.clone().filter(|options| options.mode() == NamespaceMode::Pod);
     ensure!(
         user_namespace == inputs.sandbox.user_namespace(),
         "the container's user namespace differs from its sandbox's"
     );
 
-    let mut join = |kind, pid| add_namespace(spec, kind, Some(path_of_process(pid, kind)));
+    let of_pod = |kind: Kind| kind.path(inputs.sandbox_directory, inputs.pause_pid);
+    let mut join = |kind, path| add_namespace(spec, kind, Some(path));
     if inputs.sandbox.has_own_network() {
-        join(LinuxNamespaceType::Network, inputs.pause_pid);
-        join(LinuxNamespaceType::Uts, inputs.pause_pid);
+        join(LinuxNamespaceType::Network, of_pod(NETWORK));
+        join(LinuxNamespaceType::Uts, of_pod(UTS));
     }
-    if of_pod.ipc() != NamespaceMode::Node {
-        join(LinuxNamespaceType::Ipc, inputs.pause_pid);
+    if inputs.sandbox.has_own_ipc() {
+        join(LinuxNamespaceType::Ipc, of_pod(IPC));
     }
+
     if own.pid() == NamespaceMode::Container {
         add_namespace(spec, LinuxNamespaceType::Pid, None);
+    } else if let Some(pid) = inputs.target_pid.or(inputs.pause_pid) {
+        join(LinuxNamespaceType::Pid, path_of_process(pid, LinuxNamespaceType::Pid));
     } else {
-        join(LinuxNamespaceType::Pid, inputs.target_pid.unwrap_or(inputs.pause_pid));
+        ensure!(
+            inputs.sandbox.namespaces().pid() == NamespaceMode::Node,
+            "the sandbox shares no PID namespace, so its containers need the PID mode CONTAINER or TARGET"
+        );
     }
 
     // A privileged container sees the host's cgroups.

@@ -12,7 +12,7 @@ pub struct Inputs<'a> {
     pub node: &'a Node,
     pub sandbox: &'a SandboxRecord,
     pub sandbox_directory: &'a Path,
-    pub pause_pid: i32,
+    pub pause_pid: Option<i32>,
     pub target_pid: Option<i32>,
     pub container: &'a ContainerRecord,
     pub image: &'a ContainerDefaults,

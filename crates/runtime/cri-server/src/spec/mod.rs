@@ -45,7 +45,7 @@ pub fn write(bundle: &Path, spec: &Spec) -> Result<()> {
     Ok(())
 }
 
-/// Also mends the file, which every exec of the OCI runtime reads.
+/// Also mends the file.
 pub fn read(bundle: &Path) -> Result<Spec> {
     let path = bundle.join(SPEC_FILE);
     let decode = |path: &Path, bytes: &[u8]| {

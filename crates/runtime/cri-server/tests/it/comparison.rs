@@ -9,7 +9,7 @@ use crate::generator::{Generator, seeds};
 use crate::node::{Node, Pod, directory, isolated, shell, strings};
 
 const PODS: u64 = 25;
-/// With a masked comparison, whose two values libcontainer swaps.
+/// With a masked comparison, whose two values are easy to swap.
 const LOCAL_PROFILE: &str = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [
     {"names": ["fchmodat", "keyctl"], "action": "SCMP_ACT_ERRNO", "errnoRet": 13},
     {"names": ["clone"], "action": "SCMP_ACT_ERRNO",

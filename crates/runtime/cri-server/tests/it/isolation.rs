@@ -11,13 +11,18 @@ fn the_default_seccomp_profile_filters_as_in_runc() {
         let node = Node::builtin().await;
         let mut pod = Pod::running("sleep 600");
         pod.context.seccomp = Some(SecurityProfile::default());
-        let results = node.exec(&node.start_pod(&pod).await.unwrap().container, "syscalls").await;
+        let id = node.start_pod(&pod).await.unwrap().container;
+        let results = node.exec(&id, "syscalls").await;
         // EPERM is 1, EINVAL 22 and ENOSYS 38.
         for expected in
             ["clone-namespace 1", "clone-plain 22", "clone3 38", "unshare 1", "keyctl 1", "future 38"]
         {
             assert!(results.contains(&format!("syscall {expected}\n")), "{expected}: {results}");
         }
+
+        // The bundles of earlier releases lack the compiled profile.
+        shell(&format!("rm builtin/containers/{id}/seccomp.bpf")).await;
+        assert_eq!(node.exec(&id, "syscalls").await, results);
     });
 }
 
@@ -71,34 +76,6 @@ fn a_container_reaches_neither_the_binary_nor_its_descriptors() {
             let error = node.start_container(&sandbox, &pod).await.unwrap_err().to_string();
             assert!(error.contains("stat /proc/self/fd"), "{error}");
         }
-    });
-}
-
-#[test]
-fn a_sandbox_without_a_mount_namespace_leads_nowhere_on_the_host() {
-    isolated(async {
-        let node = Node::builtin().await;
-        let mut pod = Pod::running("sleep 600");
-        pod.sysctls.insert("kernel.shm_rmid_forced".to_owned(), "1".to_owned());
-        let started = node.start_pod(&pod).await.unwrap();
-        let pause = format!("/proc/{}", processes_named("/pause")[0].pid);
-
-        // A pod with `hostPID` can take these paths.
-        assert_eq!(
-            shell(&format!("readlink {pause}/ns/mnt")).await,
-            shell("readlink /proc/self/ns/mnt").await
-        );
-        for path in ["root", "root/..", "cwd/../.."] {
-            assert_eq!(shell(&format!("ls {pause}/{path}/")).await, "dev\npause\nproc\nsys\n", "{path}");
-        }
-        for write in [format!("touch {pause}/root/new"), format!("chmod 666 {pause}/fd/0")] {
-            let error = shell(&format!("! {write} 2>&1")).await;
-            assert!(error.contains("Read-only file system"), "{write}: {error}");
-        }
-
-        let sysctl = "cat /proc/sys/kernel/shm_rmid_forced";
-        assert_eq!(node.exec(&started.container, sysctl).await, "1\n");
-        assert_eq!(shell(sysctl).await, "0\n");
     });
 }
 

@@ -50,7 +50,9 @@ fn logs_and_exit_codes_outlive_the_daemon_with_every_oci_runtime() {
 fn a_killed_monitor_ends_its_container_and_a_killed_sandbox_keeps_its_address() {
     isolated(async {
         let node = Node::builtin().await;
-        let started = node.start_pod(&Pod::running("exec sleep 600")).await.unwrap();
+        let mut pod = Pod::running("exec sleep 600");
+        pod.namespaces.set_pid(NamespaceMode::Pod);
+        let started = node.start_pod(&pod).await.unwrap();
         let network = node.sandbox_status(&started.sandbox).await.network;
         processes_named("skiff-monitor").iter().for_each(|monitor| monitor.kill().unwrap());
         assert_eq!(node.exited(&started.container).await.reason, "Unknown");
@@ -205,20 +207,16 @@ fn a_start_completes_if_the_daemon_is_killed_during_it() {
         let sandbox = node.start_pod(&pod).await.unwrap().sandbox;
         let id = node.create_container(&sandbox, &pod).await.unwrap();
 
-        // This holds the next monitor back until the daemon is dead.
-        shell(
-            r#"mkfifo reached proceed; monitor=builtin/bin/skiff-monitor; mv $monitor real
-            printf '#!/bin/sh\n%s\n' "echo >$PWD/reached; cat $PWD/proceed; exec $PWD/real \"\$@\"" >$monitor
-            chmod +x $monitor"#,
-        )
-        .await;
+        // The monitor opens the log before it runs the launcher, and this one holds it back until the daemon is dead.
+        let log = node.status(&id).await.log_path;
+        shell(&format!("mkfifo {log}")).await;
+        let saved_status = node.root.join(format!("containers/{id}/status"));
         tokio::select! {
             started = node.client.start_container(StartContainerRequest { container_id: id.clone() }) => panic!("{started:?}"),
-            _ = shell("cat reached") => {}
+            () = wait_until("the monitor", async || saved_status.is_present()) => {}
         }
-        let saved_status = node.root.join(format!("containers/{id}/status"));
         node.crash(async {
-            shell("echo >proceed").await;
+            let _reader = std::fs::File::open(&log).unwrap();
             wait_until("the start", async || saved_status.stat().is_ok_and(|file| file.len() > 0)).await;
         })
         .await;

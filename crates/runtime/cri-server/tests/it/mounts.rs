@@ -5,8 +5,10 @@ use std::collections::BTreeSet;
 use cri::messages::MountPropagation::{
     PropagationBidirectional, PropagationHostToContainer, PropagationPrivate,
 };
+use cri::messages::{ImageSpec, Mount};
 
 use crate::generator::{Generator, seeds};
+use crate::image;
 use crate::node::{Node, Pod, isolated, shell};
 
 /// The mounts of kinds of DaemonSets. Each is a path in `fake-host.sh`, then that in the container if it differs.
@@ -161,5 +163,49 @@ fn links_lead_into_the_container_and_masks_hold_with_any_dev_null() {
 
         pod.mount("file", "/outer/loop");
         assert!(node.refusal(&pod).await.contains("too many levels"));
+    });
+}
+
+#[test]
+fn a_running_container_has_no_overlay_in_the_hosts_table_unless_its_oci_runtime_is_external() {
+    isolated(async {
+        let mut node = Node::builtin().await;
+        for (handler, expected) in [("", "0\n"), ("runc", "2\n")] {
+            let mut pod = Pod::running("exec sleep 600");
+            pod.handler = handler.into();
+            let image = Some(ImageSpec { image: image::NAME.into(), ..Default::default() });
+            pod.container.mounts.push(Mount { container_path: "/image".into(), image, ..Default::default() });
+            let id = node.start_pod(&pod).await.unwrap().container;
+            assert_eq!(shell(&format!("grep -c {id} /proc/self/mountinfo || true")).await, expected);
+
+            node.crash(async {}).await;
+            assert_eq!(node.exec(&id, "echo text >/new; ls /image/etc/group").await, "/image/etc/group\n");
+            assert_eq!(shell(&format!("cat builtin/containers/{id}/upper/new")).await, "text\n");
+            node.remove_all_pods().await;
+        }
+
+        // Otherwise every start would copy the host's table.
+        shell("! grep 'empty mount namespace' builtin/log").await;
+    });
+}
+
+#[test]
+fn a_volume_can_hold_the_file_of_a_mount_namespace() {
+    isolated(async {
+        // As snapd keeps them in /run. The kernel refuses to attach such a file to a namespace that is younger than its own.
+        shell("mkdir run; mount -t tmpfs t run; mount --make-private run; touch run/mnt").await;
+        // Some kernels number namespaces for each CPU, and then take an occasional new one for an older one.
+        shell("for cpu in $(seq $(nproc)); do taskset -c $((cpu - 1)) unshare --mount=run/mnt true && exit; done; false")
+            .await;
+        let node = Node::builtin().await;
+
+        for has_user_namespace in [false, true] {
+            let mut pod = Pod::running("ls /volume");
+            if has_user_namespace {
+                pod.use_user_namespace();
+            }
+            pod.mount("run", "/volume");
+            assert_eq!(node.output_of(&pod).await, "mnt\n");
+        }
     });
 }

@@ -1,17 +1,14 @@
 //! A container's directories in the hierarchies of cgroup v1.
-//!
-//! libcgroups is not used here. It searches the mount table once for each controller, which on a full node can take longer than
-//! the rest of a container's start, and it always allows the host's console.
 
 use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use host::containers::device_filter::{AllowedDevice, DeviceKind};
 use oci_spec::runtime::{LinuxCpu, LinuxHugepageLimit, LinuxMemory, LinuxResources};
 
-use super::{directory, join_directory};
+use super::{directory, read, valid_page_size};
 
 const MEMORY_LIMIT: &str = "memory.limit_in_bytes";
 const SWAP_LIMIT: &str = "memory.memsw.limit_in_bytes";
@@ -23,8 +20,7 @@ pub struct Cgroup<'a> {
 }
 
 impl Cgroup<'_> {
-    /// Joins systemd's hierarchies too, where the container would otherwise count as a part of Skiff's service.
-    pub fn create_and_join(&self) -> Result<()> {
+    pub fn create(&self) -> Result<()> {
         for root in &self.roots {
             let directory = directory(root, self.path);
             std::fs::create_dir_all(&directory).with_context(|| format!("failed to create {directory:?}"))?;
@@ -32,7 +28,6 @@ impl Cgroup<'_> {
                 inherit_cpuset(root, &directory, "cpuset.cpus")?;
                 inherit_cpuset(root, &directory, "cpuset.mems")?;
             }
-            join_directory(&directory).with_context(|| format!("failed to join {directory:?}"))?;
         }
         Ok(())
     }
@@ -93,8 +88,7 @@ impl Cgroup<'_> {
     }
 
     fn limit_huge_pages(&self, pages: &LinuxHugepageLimit) -> Result<()> {
-        let size = pages.page_size();
-        ensure!(size.bytes().all(|byte| byte.is_ascii_alphanumeric()), "invalid huge page size {size:?}");
+        let size = valid_page_size(pages)?;
         self.write(&format!("hugetlb.{size}.limit_in_bytes"), pages.limit())?;
 
         // Since Linux 5.7, pages can count when they are reserved, so that `mmap` fails in place of a later access.
@@ -145,10 +139,6 @@ fn inherit_cpuset(root: &Path, directory: &Path, name: &str) -> Result<String> {
     let inherited = inherit_cpuset(root, directory.parent().context("a cpuset has no parent")?, name)?;
     std::fs::write(&file, &inherited).with_context(|| format!("failed to write {file:?}"))?;
     Ok(inherited)
-}
-
-fn read(file: &Path) -> Result<String> {
-    std::fs::read_to_string(file).with_context(|| format!("failed to read {file:?}"))
 }
 
 fn device_rule(device: &AllowedDevice) -> String {

@@ -11,17 +11,18 @@ use super::{Hierarchy, Limits, cgroup_directory};
 use crate::containers::device_filter::{AllowedDevice, DeviceKind};
 use crate::dbus::Value;
 
-/// Creates the scope whose cgroup is `path`, with this process in it. `devices` is needed on cgroup v1, where systemd
+/// Creates the scope whose cgroup is `path`, with the process `pid` in it. `devices` is needed on cgroup v1, where systemd
 /// would otherwise allow all. `oom_kills_all` is `memory.oom.group`.
 pub async fn start_scope(
     path: &str,
+    pid: u32,
     devices: Option<&[AllowedDevice]>,
     oom_kills_all: bool,
 ) -> io::Result<()> {
     let (parent, name) = path.rsplit_once('/').ok_or(io::ErrorKind::InvalidInput)?;
     let mut properties = vec![
         property("Slice", Value::Text(slice_name(parent)?.to_owned())),
-        property("PIDs", Value::Numbers(vec![std::process::id()])),
+        property("PIDs", Value::Numbers(vec![pid])),
         property("Delegate", Value::Bool(true)),
         property("DefaultDependencies", Value::Bool(false)),
         property("TasksMax", Value::U64(u64::MAX)),

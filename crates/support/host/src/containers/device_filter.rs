@@ -1,4 +1,4 @@
-//! The device cgroup of cgroup v2, which is an eBPF program. libcgroups has one only together with libbpf and libelf.
+//! The device cgroup of cgroup v2, which is an eBPF program.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};

@@ -257,14 +257,23 @@ fn a_mount_without_enforcement_is_noticed() {
     }
 }
 
+/// System calls from this number on fail with ENOSYS.
+#[expect(unsafe_code, reason = "only the launcher loads filters otherwise")]
+fn hide_from_this_thread(first_hidden: u32) {
+    let mut instructions = crate::containers::seccomp::hide_newer_syscalls(first_hidden - 1).instructions;
+    let program =
+        libc::sock_fprog { len: instructions.len() as u16, filter: instructions.as_mut_ptr().cast() };
+    // SAFETY: `program` describes the instructions, which the kernel verifies and copies.
+    assert_eq!(unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &program) }, 0);
+}
+
 #[test]
 #[ignore = "needs a kernel with quotas; `cargo xtask vm` runs it"]
 fn a_kernel_without_quotactl_fd_has_quotas_too() {
     for disk in FILE_SYSTEMS.into_iter().map(Disk::new) {
         let volume = disk.volume("volume");
         let as_before_5_14 = || {
-            crate::containers::seccomp::hide_newer_syscalls(libc::SYS_quotactl_fd as u32 - 1)
-                .expect("a filter");
+            hide_from_this_thread(libc::SYS_quotactl_fd as u32);
             limit(&volume, MIB).expect("limited");
         };
         std::thread::scope(|scope| scope.spawn(as_before_5_14).join().expect("it has finished"));

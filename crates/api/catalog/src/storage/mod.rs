@@ -176,7 +176,7 @@ fn class_resource(group_version: &GroupVersion) -> Resource {
             column("Age", "string", Cell::Age),
         ],
     );
-    table[0].cell = computed(class_name_cell);
+    table[0].cell = Cell::Reading(&["metadata.annotations", "metadata.name"], class_name_cell);
 
     Resource {
         short_names: texts(&["sc"]),

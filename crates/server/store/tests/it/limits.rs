@@ -223,7 +223,6 @@ fn a_store_above_its_quota_opens_and_shrinks() {
     });
 }
 
-/// Its versions are small deltas in memory, so no limit on the history's memory is reached.
 #[test]
 fn updates_of_a_large_object_leave_a_bounded_wal_on_a_large_disk() {
     run(async {
@@ -241,14 +240,14 @@ fn updates_of_a_large_object_leave_a_bounded_wal_on_a_large_disk() {
             let options = ListOptions { at: Some(revisions[update]), ..ListOptions::default() };
             store.list("", options).await.map(|listed| listed.items)
         };
-        list_at(&store, 0).await.expect("the history in memory is whole");
+        list_at(&store, 200).await.expect("the history in memory is longer than the WAL");
         let (recent, latest) = (list_at(&store, 650).await.expect("listed"), all(&store).await);
         drop(store);
 
         let store = open(&disk, Options::simulated(2)).expect("opened");
         assert_eq!(all(&store).await, latest);
         assert_eq!(list_at(&store, 650).await.expect("the last 16 MiB outlive a restart"), recent);
-        assert!(matches!(list_at(&store, 0).await, Err(StoreError::Compacted { .. })));
+        assert!(matches!(list_at(&store, 200).await, Err(StoreError::Compacted { .. })));
     });
 }
 

@@ -209,6 +209,7 @@ mod tests {
     }
 
     #[test]
+    #[expect(clippy::disallowed_methods, reason = "only a new process chooses again")]
     fn the_first_argument_chooses_the_heap() {
         let is_compact = std::env::args().nth(1).is_some_and(|first| first == COMPACT);
         assert_eq!(uses_mimalloc(), !is_compact);

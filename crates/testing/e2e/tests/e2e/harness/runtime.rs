@@ -3,7 +3,7 @@
 /// The variable that stands for `--container-runtime`.
 pub const FLAG_VARIABLE: &str = "SKIFF_CONTAINER_RUNTIME";
 
-/// A shell command that prints the ID and the first PID of each running container and sandbox. It asks the kernel, so it
+/// A shell command that prints the ID and the first PID of each running container and pause process. It asks the kernel, so it
 /// also works while the runtime is down.
 pub const TASKS: &str = "grep -s 'kubepods.*/pod' /proc/[0-9]*/cgroup | sed -nE 's,^/proc/([0-9]+)/.*/([0-9a-f]{64})$,\\2 \\1,p' \
                          | sort -k1,1 -k2,2n | awk '!seen[$1]++'";
@@ -40,6 +40,11 @@ impl Runtime {
     /// What its version begins with.
     pub fn scheme(self) -> &'static str {
         if self == Self::Builtin { "skiff://" } else { "containerd://" }
+    }
+
+    /// The lines of [`TASKS`] for so many pods with one container each. Only containerd gives each a pause process.
+    pub fn tasks_of(self, pods: usize) -> usize {
+        if self == Self::Builtin { pods } else { 2 * pods }
     }
 
     /// A pattern for the command line of its daemon.

@@ -31,6 +31,7 @@ fn containers_outlive_every_skiff_process(form: Form) {
     let began =
         cluster.get("pod steady")["status"]["containerStatuses"][0]["state"]["running"]["startedAt"].clone();
     let restarts = ".status.containerStatuses[0].restartCount";
+    let tasks = cluster.runtime().tasks_of(2);
 
     // The agent is killed three times; each restart leaves the containers alone.
     for _ in 0..3 {
@@ -44,7 +45,7 @@ fn containers_outlive_every_skiff_process(form: Form) {
     cluster.kill_control_plane();
     cluster.inside(&format!("kill -9 {doomed}"));
     cluster.wait_for_end(&doomed);
-    until(60, "the crashed container runs again", || cluster.inside(TASKS).lines().count() == 4);
+    until(60, "the crashed container runs again", || cluster.inside(TASKS).lines().count() == tasks);
     cluster.start_control_plane();
     cluster.wait_for(60, "pod mortal", restarts, |count| count == "2");
 
@@ -59,7 +60,7 @@ fn containers_outlive_every_skiff_process(form: Form) {
         cluster.data().display()
     );
     until(60, "the runtime responds again", || cluster.try_inside(&images).is_ok());
-    until(60, "all containers run", || cluster.inside(TASKS).lines().count() == 4);
+    until(60, "all containers run", || cluster.inside(TASKS).lines().count() == tasks);
     cluster.api().wait_until_all_ready::<Node>();
 
     assert_eq!(cluster.container_process("steady"), process, "the same process through all of it");

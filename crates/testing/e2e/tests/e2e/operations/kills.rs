@@ -246,5 +246,7 @@ fn converges(cluster: &Cluster) {
             .is_ok_and(|page| page == "hello")
     });
     // Orphaned containers would appear in addition to these. The kubelet looks for containerd's leaks every 30 s.
-    until(60, "no other container runs", || traces(cluster)["tasks"].lines().count() == 10);
+    until(60, "no other container runs", || {
+        traces(cluster)["tasks"].lines().count() == cluster.runtime().tasks_of(5)
+    });
 }

@@ -78,7 +78,7 @@ fn containers_and_requests_survive_deaths_of_the_node_process() {
     cluster.api().wait_until_all_ready::<Node>();
     let address = deploy(&cluster);
     let before = lives(&cluster);
-    assert_eq!(cluster.inside(TASKS).lines().count(), 20, "ten containers and their sandboxes: {before}");
+    assert_eq!(cluster.inside(TASKS).lines().count(), cluster.runtime().tasks_of(10), "{before}");
 
     let load = Load::beside(&cluster, &address);
     for death in 1..=times(DEATHS.0, DEATHS.1) {

@@ -1,9 +1,6 @@
 //! The scheduler's view of a snapshot, on which its own filters run.
 
-use std::sync::Arc;
-
 use api_client::ObjectKey;
-use parking_lot::Mutex;
 use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use scheduler::cache::SchedulerCache;
@@ -11,24 +8,18 @@ use scheduler::trial::{self, Listed};
 
 use crate::snapshot::ClusterSnapshot;
 
-/// Building a cache takes every pod of the cluster, so one serves the waiting pods of all namespaces.
-#[derive(Clone, Debug, Default)]
-pub struct SharedCache(Arc<Mutex<Option<SchedulerCache>>>);
-
-impl SharedCache {
-    /// The cache for a pod of this snapshot. It is built anew unless it was put back.
-    pub(crate) fn take(&self, snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
-        let Some(mut cache) = self.0.lock().take() else { return build_cache(snapshot) };
-        for claim in &snapshot.claims {
-            cache.volumes_mut().set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
-        }
-        Ok(cache)
+/// The cache for a pod of this snapshot. It is built anew unless it was put back.
+pub fn take(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
+    let Some(mut cache) = snapshot.scheduler.lock().take() else { return build_cache(snapshot) };
+    for claim in &snapshot.claims {
+        cache.volumes_mut().set_claim(&ObjectKey::of(&**claim), Some(claim.clone()));
     }
+    Ok(cache)
+}
 
-    /// It must have the pods with which it was taken.
-    pub(crate) fn put_back(&self, cache: SchedulerCache) {
-        *self.0.lock() = Some(cache);
-    }
+/// It must have the pods with which it was taken.
+pub fn put_back(snapshot: &ClusterSnapshot, cache: SchedulerCache) {
+    *snapshot.scheduler.lock() = Some(cache);
 }
 
 fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache> {
@@ -46,6 +37,8 @@ fn build_cache(snapshot: &ClusterSnapshot) -> serde_json::Result<SchedulerCache>
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use serde_json::json;
 
     use super::*;
@@ -72,7 +65,6 @@ mod tests {
         for snapshot in snapshots.values() {
             assert_eq!(scheduling::causes(snapshot, &snapshot.pods[0]).len(), 1);
         }
-        let first = &snapshots["a"];
-        assert_eq!(first.scheduler.take(first).expect("a cache").cycle(), 2);
+        assert_eq!(take(&snapshots["a"]).expect("a cache").cycle(), 2);
     }
 }

@@ -19,7 +19,7 @@ use crate::remedy::{self, Effect, Verb};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
 use crate::subject::PodSubject;
 use crate::text::{Quoted, Text};
-use crate::{nodes, pod_volumes, resource_claims};
+use crate::{nodes, pod_volumes, resource_claims, scheduler_cache};
 
 /// A queue may hold a pod back for a good while.
 const MAX_GATED_SECONDS: i64 = 3600;
@@ -97,10 +97,10 @@ fn rejections(snapshot: &ClusterSnapshot, pod: &Pod) -> serde_json::Result<Vec<C
         return Ok(Vec::new());
     }
 
-    let mut cache = snapshot.scheduler.take(snapshot)?;
+    let mut cache = scheduler_cache::take(snapshot)?;
     cache.begin_cycle(&pending);
     let causes = explain_rejections(snapshot, pod, &cache, &pending);
-    snapshot.scheduler.put_back(cache);
+    scheduler_cache::put_back(snapshot, cache);
     Ok(causes)
 }
 

@@ -18,13 +18,14 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
 use network_policy::pod::PolicyPod;
 use network_policy::policy::Policy;
+use parking_lot::Mutex;
 use pod_rules::{status, volumes};
+use scheduler::cache::SchedulerCache;
 use serde_json::Value;
 
 use crate::event_log::EventLog;
 use crate::evidence::Evidence;
 use crate::node_state;
-use crate::scheduler_cache::SharedCache;
 use crate::text::{Quoted, Text};
 use crate::unseen::Unseen;
 
@@ -67,8 +68,8 @@ pub struct ClusterSnapshot {
     pub dra: DraView,
     /// NetworkPolicies and what they refer to.
     pub network: NetworkView,
-    /// The scheduler's view of these objects.
-    pub scheduler: SharedCache,
+    /// The scheduler's view, once it is needed. It takes every pod of the cluster, so all namespaces with waiting pods share it.
+    pub scheduler: Arc<Mutex<Option<SchedulerCache>>>,
     /// What rules read on demand.
     pub evidence: Arc<Evidence>,
     /// When it was read.

@@ -11,8 +11,8 @@ use scheduler::trial::{self, Newcomer};
 use small_code::StableSort as _;
 
 use super::{name, namespace};
-use crate::node_state;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, owned_by, pvc_named, uses_pvc};
+use crate::{node_state, scheduler_cache};
 
 /// A healthy node other than `from` that could hold the volume, and run its pods if those are known.
 pub fn choose<'a>(
@@ -63,7 +63,7 @@ pub fn choose<'a>(
     let mut names = Vec::from_iter(candidates.into_iter().map(node_name));
     names.stable_sort_by_key(|name| (!homes.iter().any(|home| home == name), *name));
 
-    let mut cache = snapshot.scheduler.take(snapshot).ok()?;
+    let mut cache = scheduler_cache::take(snapshot).ok()?;
     for pod in &leaving {
         cache.remove_pod(&ObjectKey::of(pod));
     }
@@ -71,7 +71,7 @@ pub fn choose<'a>(
     for pod in &leaving {
         trial::add_pod(&mut cache, pod);
     }
-    snapshot.scheduler.put_back(cache);
+    scheduler_cache::put_back(snapshot, cache);
     chosen
 }
 

@@ -43,6 +43,8 @@ class Bench:
 
     @contextmanager
     def timed(self, name: str) -> Iterator[None]:
+        # The server might close it meanwhile.
+        self.cluster.connection.close()
         began, cpu = time.monotonic(), self.cpu_ms()
         yield
         self.record(name, (time.monotonic() - began) * 1000, "ms")

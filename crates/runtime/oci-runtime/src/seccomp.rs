@@ -109,8 +109,7 @@ fn action(action: LinuxSeccompAction, errno: Option<u32>) -> Result<ScmpAction> 
         "the seccomp action SCMP_ACT_NOTIFY needs a RuntimeClass with runc or crun"
     );
 
-    let takes_errno = matches!(action, LinuxSeccompAction::ScmpActErrno | LinuxSeccompAction::ScmpActTrace);
-    ensure!(takes_errno || errno.is_none(), "the seccomp action {action} takes no error number");
+    // As in runc, other actions may have a number too: Docker's profile keeps its own when it is changed to log.
     let errno = errno.map_or(Errno::PERM.raw_os_error(), u32::cast_signed);
     Ok(ScmpAction::from_str(&action.to_string(), Some(errno))?)
 }
@@ -205,6 +204,16 @@ mod tests {
         let profile = json!({"defaultAction": "SCMP_ACT_KILL_PROCESS", "architectures": names});
 
         assert!(!compile(&serde_json::from_value(profile).unwrap()).unwrap().is_empty());
+    }
+
+    #[test]
+    fn an_action_without_an_error_number_tolerates_one() {
+        let program = |profile| compile(&serde_json::from_value(profile).unwrap()).unwrap();
+
+        assert_eq!(
+            program(json!({"defaultAction": "SCMP_ACT_LOG", "defaultErrnoRet": 1})),
+            program(json!({"defaultAction": "SCMP_ACT_LOG"}))
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The guards between a container and its node.
 
 use cri::messages::*;
+use serde_json::json;
 
 use crate::lifecycle::processes_named;
 use crate::node::{Node, Pod, directory, isolated, shell, strings};
@@ -23,6 +24,33 @@ fn the_default_seccomp_profile_filters_as_in_runc() {
         // The bundles of earlier releases lack the compiled profile.
         shell(&format!("rm builtin/containers/{id}/seccomp.bpf")).await;
         assert_eq!(node.exec(&id, "syscalls").await, results);
+    });
+}
+
+#[test]
+fn a_local_seccomp_profile_neither_keeps_capabilities_nor_kills_the_launcher() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let pod_with_rule = |rule: serde_json::Value| {
+            let path = directory().join("profile.json");
+            let profile = json!({"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule]});
+            std::fs::write(&path, profile.to_string()).unwrap();
+
+            let mut pod = Pod::running("");
+            // A shell would ask for its PID.
+            pod.container.command = strings(&["cat", "/etc/hostname"]);
+            let localhost_ref = path.display().to_string();
+            pod.context.seccomp =
+                Some(SecurityProfile { profile_type: ProfileType::Localhost.into(), localhost_ref });
+            pod
+        };
+
+        // With EINVAL, the kernel also says that it has no further capabilities to drop.
+        let pod = pod_with_rule(json!({"names": ["prctl"], "action": "SCMP_ACT_ERRNO", "errnoRet": 22}));
+        assert!(node.refusal(&pod).await.contains("failed to set capabilities"));
+
+        let pod = pod_with_rule(json!({"names": ["getpid"], "action": "SCMP_ACT_KILL_PROCESS"}));
+        assert_eq!(node.output_of(&pod).await, "pod\n");
     });
 }
 

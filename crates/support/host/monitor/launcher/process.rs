@@ -1,6 +1,7 @@
 //! The last steps inside the container: from its root with all capabilities to the user's command, in runc's order.
 
 use std::ffi::CString;
+use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter, Write};
 use std::path::Path;
 
@@ -9,7 +10,7 @@ use super::error::{Context, ensure};
 use super::hooks::Stage;
 use crate::plan::{Filter, Hooks, Plan, Process};
 use crate::system::files::{self, FileSystem, O_PATH, O_WRONLY, RESOLVE_NO_MAGICLINKS};
-use crate::system::{privileges, processes};
+use crate::system::{mounts, privileges, processes};
 
 /// It fits into any pipe, so a report never blocks.
 pub const MAX_REPORT_BYTES: usize = 4096;
@@ -102,7 +103,10 @@ impl<'a> FinalSteps<'a> {
 
         let command = Command::find(self.process, env)?;
         add_filters(&self.process.late_filters)?;
-        Stage::StartContainer.run_inside(self.hooks)?;
+        // Even reading the PID for hooks is a system call, which the profile may answer by killing the process.
+        if !self.hooks.start_container.is_empty() {
+            Stage::StartContainer.run_inside(self.hooks)?;
+        }
         Ok(command)
     }
 }
@@ -125,12 +129,38 @@ fn add_filters(filters: &[Filter]) -> io::Result<()> {
     Ok(())
 }
 
-/// The profile takes effect with the command. A mount on the way to its file could swallow the request (CVE-2025-52881).
+/// The profile takes effect with the command.
 fn apply_app_armor(profile: &str) -> io::Result<()> {
-    let proc = files::open(None, Path::new("/proc"), O_PATH, files::RESOLVE_NO_SYMLINKS)?;
-    ensure(FileSystem::of(&proc)?.magic == files::PROC_MAGIC, "/proc is not a procfs")?;
-
-    let rules = files::RESOLVE_BENEATH | files::RESOLVE_NO_XDEV | RESOLVE_NO_MAGICLINKS;
-    let mut attribute = files::open(Some(&proc), Path::new("self/attr/apparmor/exec"), O_WRONLY, rules)?;
+    let mut attribute = open_in_proc(Path::new("/proc"), Path::new("self/attr/apparmor/exec"))?;
     attribute.write_all(format!("exec {profile}").as_bytes())
+}
+
+/// Opens a file of procfs for writing. A mount on the way to it could swallow what is written (CVE-2025-52881).
+fn open_in_proc(mount_point: &Path, file: &Path) -> io::Result<File> {
+    let open_below = |proc: File| {
+        ensure(FileSystem::of(&proc)?.magic == files::PROC_MAGIC, "it is not a procfs")?;
+        let rules = files::RESOLVE_BENEATH | files::RESOLVE_NO_XDEV | RESOLVE_NO_MAGICLINKS;
+        files::open(Some(&proc), file, O_WRONLY, rules)
+    };
+
+    let in_container =
+        files::open(None, mount_point, O_PATH, files::RESOLVE_NO_SYMLINKS).and_then(open_below);
+    // A volume at /proc can be read-only, and a container can unmount its own.
+    in_container.or_else(|_| mounts::create_detached(c"proc").and_then(open_below))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_of_procfs_is_written_even_if_its_mount_is_unusable() {
+        for mount_point in ["/proc", "/dev", "/missing"] {
+            let mut name = open_in_proc(mount_point.as_ref(), "thread-self/comm".as_ref()).expect("the file");
+            name.write_all(mount_point.as_bytes()).expect("it is writable");
+
+            let written = std::fs::read_to_string("/proc/thread-self/comm").expect("the thread's name");
+            assert_eq!(written.trim_end(), mount_point);
+        }
+    }
 }

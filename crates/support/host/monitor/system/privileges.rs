@@ -14,6 +14,8 @@ const PR_SET_DUMPABLE: i32 = 4;
 const PR_SET_KEEPCAPS: i32 = 8;
 const PR_CAPBSET_DROP: i32 = 24;
 const PR_SET_NO_NEW_PRIVS: i32 = 38;
+/// The last capability that every supported kernel has.
+const CAP_CHECKPOINT_RESTORE: u64 = 40;
 const CAPABILITY_VERSION_3: u32 = 0x2008_0522;
 const KEYCTL_JOIN_SESSION_KEYRING: i64 = 1;
 const SECCOMP_SET_MODE_FILTER: i64 = 1;
@@ -104,8 +106,8 @@ pub fn switch_user(uid: u32, gid: u32) -> io::Result<()> {
 pub fn keep_only_capabilities(kept: u64) -> io::Result<()> {
     for dropped in (0..64).filter(|number| kept & 1 << number == 0) {
         match set_option(PR_CAPBSET_DROP, dropped) {
-            // The kernel has no more.
-            Err(error) if error.raw_os_error() == Some(EINVAL) => break,
+            // The kernel has no more. For an earlier one, this error is that of a seccomp profile.
+            Err(error) if error.raw_os_error() == Some(EINVAL) && dropped > CAP_CHECKPOINT_RESTORE => break,
             outcome => outcome?,
         }
     }

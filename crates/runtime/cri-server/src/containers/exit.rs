@@ -80,14 +80,20 @@ pub async fn finish(runtime: &Runtime, container: &Container, status: Status) {
     runtime.publish(&container.record.sandbox_id, container.id(), ContainerEventType::ContainerStoppedEvent);
 
     // After the status, because unmounting an overlay syncs the whole file system below it.
-    let root = container.directory.join(rootfs::ROOTFS);
-    if let Err(error) = released.and(blocking(move || rootfs::unmount(&root)).await) {
+    if let Err(error) = released.and(unmount_overlays(container).await) {
         tracing::warn!(
             id = container.id(),
             error = format!("{error:#}"),
             "failed to clean up after a container"
         );
     }
+}
+
+/// Takes the container's root and image volumes out of the host's mount table, if they are still in it.
+pub async fn unmount_overlays(container: &Container) -> Result<()> {
+    let directory = container.directory.clone();
+    let image_volumes = container.record.config.mounts.iter().filter(|mount| mount.image.is_some()).count();
+    blocking(move || rootfs::unmount_overlays(&directory, image_volumes)).await
 }
 
 /// Whether a container has just failed by itself. Reading all layers at every start would be too slow on an SD card.

@@ -21,10 +21,9 @@ pub use exit::{finish, release_process_resources, watch};
 use crate::error::blocking;
 use crate::handlers::{self, Start};
 use crate::monitor::{self, Connection, Delivery};
-use crate::records::ContainerRecord;
 use crate::runtime::Runtime;
 use crate::state::{Container, Sandbox};
-use crate::{records, rootfs, signals, spec};
+use crate::{records, signals, spec};
 
 /// A process can survive SIGKILL for as long as it waits for a dead disk.
 const KILL_TIMEOUT: Duration = Duration::from_secs(110);
@@ -66,14 +65,12 @@ pub async fn start(runtime: Arc<Runtime>, request: StartContainerRequest) -> Res
 /// A running container has copies of its overlays. On the host, they would only slow down all that reads or copies the mount table.
 async fn release_host_mounts(container: &Container) {
     // External OCI runtimes and hooks look for the root at the spec's path.
-    let ContainerRecord { instance, config, .. } = &container.record;
+    let instance = &container.record.instance;
     if instance.program.is_some() || instance.has_poststop_hooks {
         return;
     }
 
-    let directory = container.directory.clone();
-    let image_volumes = config.mounts.iter().filter(|mount| mount.image.is_some()).count();
-    if let Err(error) = blocking(move || rootfs::unmount_overlays(&directory, image_volumes)).await {
+    if let Err(error) = exit::unmount_overlays(container).await {
         tracing::warn!(
             id = container.id(),
             error = format!("{error:#}"),

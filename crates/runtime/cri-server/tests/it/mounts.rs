@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use cri::messages::MountPropagation::{
     PropagationBidirectional, PropagationHostToContainer, PropagationPrivate,
 };
-use cri::messages::{ImageSpec, Mount};
+use cri::messages::{ImageSpec, Mount, StopContainerRequest};
+use test_support::wait_until;
 
 use crate::generator::{Generator, seeds};
 use crate::image;
@@ -176,11 +177,15 @@ fn a_running_container_has_no_overlay_in_the_hosts_table_unless_its_oci_runtime_
             let image = Some(ImageSpec { image: image::NAME.into(), ..Default::default() });
             pod.container.mounts.push(Mount { container_path: "/image".into(), image, ..Default::default() });
             let id = node.start_pod(&pod).await.unwrap().container;
-            assert_eq!(shell(&format!("grep -c {id} /proc/self/mountinfo || true")).await, expected);
+            let count_mounts = format!("grep -c {id} /proc/self/mountinfo || true");
+            assert_eq!(shell(&count_mounts).await, expected);
 
             node.crash(async {}).await;
             assert_eq!(node.exec(&id, "echo text >/new; ls /image/etc/group").await, "/image/etc/group\n");
             assert_eq!(shell(&format!("cat builtin/containers/{id}/upper/new")).await, "text\n");
+
+            node.client.stop_container(StopContainerRequest { container_id: id, timeout: 0 }).await.unwrap();
+            wait_until("the release of its mounts", async || shell(&count_mounts).await == "0\n").await;
             node.remove_all_pods().await;
         }
 

@@ -1,12 +1,13 @@
 //! A run of neighbouring functions, which is compressed by itself.
 //!
-//! It has three columns: code ranges, call frame instructions and LSDAs. Each is a zstd frame of its own, since their bytes have
+//! Its columns are the code ranges, the call frame instructions, and the parts of LSDAs. Each is a zstd frame of its own, since their bytes have
 //! little in common. No value says where another one is, because such pointers would not compress.
 
 use std::io;
 
 use crate::encoding::{Reader, write_bytes, write_number};
 use crate::function::{FrameRules, Function, Personality};
+use crate::lsda;
 
 /// The most that a block has when it is decompressed. A lookup holds that much, and takes the time to produce it.
 const MAX_BLOCK_BYTES: usize = 1 << 20;
@@ -15,24 +16,30 @@ const COMPRESSION_LEVEL: i32 = 19;
 /// Collects the functions of a block, in the order of their addresses.
 #[derive(Default)]
 pub(crate) struct BlockWriter {
-    columns: [Vec<u8>; 3],
+    ranges: Vec<u8>,
+    programs: Vec<u8>,
+    lsdas: lsda::Columns,
     previous_end: u64,
 }
 
 impl BlockWriter {
+    fn columns(&self) -> impl Iterator<Item = &Vec<u8>> {
+        [&self.ranges, &self.programs].into_iter().chain(&self.lsdas)
+    }
+
     pub fn len(&self) -> usize {
-        self.columns.iter().map(Vec::len).sum()
+        self.columns().map(Vec::len).sum()
     }
 
     pub fn push(&mut self, function: &Function<'_>) {
-        let [ranges, programs, lsdas] = &mut self.columns;
+        let Self { ranges, programs, lsdas, .. } = self;
         write_number(ranges, function.code.start - self.previous_end);
         write_number(ranges, function.code.end - function.code.start);
         self.previous_end = function.code.end;
 
         write_rules(programs, &function.rules);
         write_bytes(programs, function.instructions);
-        write_bytes(lsdas, function.lsda);
+        lsda::split(function.lsda, lsdas);
     }
 
     pub fn compress(&self) -> io::Result<Vec<u8>> {
@@ -41,7 +48,7 @@ impl BlockWriter {
         }
 
         let mut block = Vec::new();
-        for column in &self.columns {
+        for column in self.columns() {
             write_number(&mut block, column.len() as u64);
             write_bytes(&mut block, &zstd::bulk::compress(column, COMPRESSION_LEVEL)?);
         }
@@ -59,12 +66,12 @@ impl Block {
     /// `None` if the block is damaged.
     pub(crate) fn decompress(compressed: &[u8]) -> Option<Block> {
         let mut reader = Reader(compressed);
-        let mut block = Block::default();
-        for column in &mut block.columns {
+        let (mut ranges, mut programs, mut lsdas) = (Vec::new(), Vec::new(), lsda::Columns::default());
+        for column in [&mut ranges, &mut programs].into_iter().chain(&mut lsdas) {
             column.reserve_exact(usize::try_from(reader.number()?).ok()?.min(MAX_BLOCK_BYTES));
             zstd::zstd_safe::decompress(column, reader.bytes()?).ok()?;
         }
-        Some(block)
+        Some(Block { columns: [ranges, programs, lsda::join(&lsdas)?] })
     }
 
     /// Its functions, in the order of their addresses.

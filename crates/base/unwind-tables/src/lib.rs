@@ -8,6 +8,7 @@
 mod block;
 mod encoding;
 mod function;
+mod lsda;
 mod tables;
 
 pub use block::Block;

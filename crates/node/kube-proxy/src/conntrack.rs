@@ -74,14 +74,18 @@ impl From<&kernel::Flow> for Flow {
     }
 }
 
-impl StaleFlow {
-    fn matches(&self, flow: Flow) -> bool {
-        let (_, destination_port) = flow.to;
-        let is_to_frontend = match self.frontend {
-            Frontend::Address(address, _, port) => flow.to == (address, port),
-            Frontend::NodePort(_, port) => destination_port == port,
-        };
-        is_to_frontend && self.backend.is_none_or(|backend| backend == flow.reply_source)
+impl Flow {
+    /// The frontends that it may have been sent to.
+    fn frontends(self) -> [Frontend; 2] {
+        let (address, port) = self.to;
+        [Frontend::Address(address, Protocol::Udp, port), Frontend::NodePort(Protocol::Udp, port)]
+    }
+
+    fn is_among(self, stale: &BTreeSet<StaleFlow>) -> bool {
+        self.frontends().into_iter().any(|frontend| {
+            stale.contains(&StaleFlow { frontend, backend: None })
+                || stale.contains(&StaleFlow { frontend, backend: Some(self.reply_source) })
+        })
     }
 }
 
@@ -95,12 +99,10 @@ pub fn stale_at_startup(flows: &[Flow], plan: &Plan) -> BTreeSet<StaleFlow> {
     }
 
     let mut stale = BTreeSet::new();
-    for Flow { to: (address, port), reply_source } in flows {
-        let frontends =
-            [Frontend::Address(*address, Protocol::Udp, *port), Frontend::NodePort(Protocol::Udp, *port)];
-        for frontend in frontends {
-            if allowed.get(&frontend).is_some_and(|backends| !backends.contains(reply_source)) {
-                stale.insert(StaleFlow { frontend, backend: Some(*reply_source) });
+    for flow in flows {
+        for frontend in flow.frontends() {
+            if allowed.get(&frontend).is_some_and(|backends| !backends.contains(&flow.reply_source)) {
+                stale.insert(StaleFlow { frontend, backend: Some(flow.reply_source) });
             }
         }
     }
@@ -112,10 +114,12 @@ pub async fn list(family: IpFamily) -> io::Result<Vec<Flow>> {
     Ok(kernel::list_udp_flows(family).await?.iter().map(Flow::from).collect())
 }
 
-/// Deletes the matching conntrack entries.
-pub async fn delete_entries(family: IpFamily, stale: &StaleFlow) -> io::Result<()> {
-    let stale = *stale;
-    kernel::delete_flows(family, Box::new(move |flow| flow.is_udp && stale.matches(flow.into()))).await
+/// Deletes the matching conntrack entries in one pass. Each pass takes the kernel through its whole table, while no rules are updated.
+pub async fn delete_entries(family: IpFamily, stale: BTreeSet<StaleFlow>) -> io::Result<()> {
+    if stale.is_empty() {
+        return Ok(());
+    }
+    kernel::delete_flows(family, Box::new(move |flow| flow.is_udp && Flow::from(flow).is_among(&stale))).await
 }
 
 #[cfg(test)]
@@ -175,6 +179,27 @@ mod tests {
         let draining = PortPlan { draining: vec![pod(1)], ..port(Protocol::Udp, &[2]) };
         assert_eq!(stale_backends(&port(Protocol::Udp, &[1, 2]), &draining), []);
         assert_eq!(stale_backends(&draining, &port(Protocol::Udp, &[2])), [Some(pod(1)); 2]);
+    }
+
+    #[test]
+    fn one_pass_finds_the_flows_to_all_lost_backends() {
+        let stale_after = |old: &[u8], new: &[u8]| {
+            let change =
+                PortChange { old: Some(port(Protocol::Udp, old)), new: Some(port(Protocol::Udp, new)) };
+            stale_after_changes(&Changes::from([(name(Protocol::Udp), change)]))
+        };
+        let node = IpAddr::from([192, 0, 2, 1]);
+
+        let stale = stale_after(&Vec::from_iter(1..=200), &[7]);
+        for (to, is_frontend) in [((ADDRESS, 53), true), ((node, 30053), true), ((node, 53), false)] {
+            for number in 1..=200 {
+                assert_eq!(
+                    Flow { to, reply_source: pod(number) }.is_among(&stale),
+                    is_frontend && number != 7
+                );
+            }
+            assert_eq!(Flow { to, reply_source: to }.is_among(&stale_after(&[], &[7])), is_frontend);
+        }
     }
 
     #[test]

@@ -347,10 +347,8 @@ impl FamilyStack {
     }
 
     async fn clear_conntrack(&mut self) {
-        for flow in std::mem::take(&mut self.stale) {
-            if let Err(error) = conntrack::delete_entries(self.family, &flow).await {
-                tracing::warn!(%error, frontend = %flow.frontend, "failed to clear UDP conntrack entries");
-            }
+        if let Err(error) = conntrack::delete_entries(self.family, std::mem::take(&mut self.stale)).await {
+            tracing::warn!(%error, "failed to clear UDP conntrack entries");
         }
     }
 }

@@ -108,9 +108,8 @@ impl World {
         let changes = changes(&self.plan, plan);
         self.mode.reconcile(plan, &changes).await.unwrap();
         self.plan = plan.clone();
-        for flow in conntrack::stale_after_changes(&changes) {
-            conntrack::delete_entries(host::ip_family::IpFamily::V4, &flow).await.unwrap();
-        }
+        let stale = conntrack::stale_after_changes(&changes);
+        conntrack::delete_entries(host::ip_family::IpFamily::V4, stale).await.unwrap();
     }
 }
 

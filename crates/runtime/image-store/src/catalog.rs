@@ -260,11 +260,12 @@ impl Catalog {
     /// Makes layers durable, and then records them. One `syncfs` serves all, since it also writes other programs' data. An
     /// `fsync` of each file would not, but would take minutes on an SD card, and cannot reach symlinks and device nodes.
     pub fn save_layers(&self, layers: &Layers) -> Result<()> {
+        // Pulls of the same image arrive here together, and the first one's sync serves all.
+        let file_system = self.file_system.lock();
         if layers.unsaved().next().is_none() {
             return Ok(());
         }
 
-        let file_system = self.file_system.lock();
         let synced = offload::in_place(|| rustix::fs::syncfs(&*file_system));
         if synced.is_err() {
             self.failed_syncs.fetch_add(1, Ordering::SeqCst);

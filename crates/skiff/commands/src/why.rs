@@ -4,7 +4,7 @@ use api_machinery::status::{ApiError, Reason};
 use apiserver::{Computed, Explain};
 use futures::future::BoxFuture;
 use kube::Client;
-use why::{Error, ObjectQuery, Unseen, explain_object, explain_unhealthy, merge_forbidden};
+use why::{Error, ObjectQuery, Unseen, explain_object, explain_unhealthy, summarize_unseen};
 
 /// Serves `kubectl get why`.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ async fn explain_by_name(client: &Client, namespace: &str, name: &str) -> Result
 
 /// Without these warnings, an empty list or a row without a cause would say that all is well.
 fn describe_unseen(unseen: &[Unseen]) -> Vec<String> {
-    let entries = merge_forbidden(unseen);
+    let entries = summarize_unseen(unseen);
     entries.iter().map(|entry| format!("this may be incomplete: could not list {}", entry.line())).collect()
 }
 

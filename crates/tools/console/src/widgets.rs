@@ -252,7 +252,7 @@ pub fn statement(text: &Text) -> Markup {
 
 /// What an explanation could not take into account.
 pub fn unseen_by_explanation(unseen: &[Unseen]) -> Markup {
-    unseen_note(&Vec::from_iter(unseen.iter().map(|unseen| statement(&unseen.to_text()))))
+    unseen_note(&Vec::from_iter(why::summarize_unseen(unseen).iter().map(statement)))
 }
 
 /// What a page could not read.

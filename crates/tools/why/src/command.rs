@@ -19,7 +19,7 @@ use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, expl
 use crate::reach::explain_connection;
 use crate::requests::{self, Error};
 use crate::tree::{brief_note, print_list};
-use crate::unseen::{Unseen, merge_forbidden};
+use crate::unseen::{Unseen, summarize_unseen};
 
 const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: `journalctl -u skiff-server` on its machine, or \
     `skiff cluster export-logs` for a local cluster.\n\
@@ -184,7 +184,7 @@ async fn report_problems(session: &Session, flags: &WhyFlags) -> Result<Report, 
     }
 
     unseen.retain(|unseen| !found.iter().any(|one| one.unseen.contains(unseen)));
-    for unseen in &merge_forbidden(&unseen) {
+    for unseen in &summarize_unseen(&unseen) {
         eprintln!("Could not list {}.", unseen.line());
     }
     if found.is_empty() && matches!(flags.output, Output::Text) {

@@ -153,4 +153,4 @@ pub use sources::{PodSource, pod_sources};
 pub use survey::{Connection, Survey};
 pub use text::{Origin, Piece, Quoted, Text, count_placeholders};
 pub use tls::matches_host;
-pub use unseen::{Unseen, merge_forbidden};
+pub use unseen::{Unseen, summarize_unseen};

@@ -7,7 +7,7 @@ use api_machinery::terminal::escape;
 
 use crate::explanation::{Cause, Explanation, Weight, object_label};
 use crate::text::Text;
-use crate::unseen::merge_forbidden;
+use crate::unseen::summarize_unseen;
 
 /// The most objects that one cause names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 3;
@@ -26,7 +26,7 @@ impl Display for Explanation {
             write_cause(cause, 1, out)?;
         }
 
-        for unseen in merge_forbidden(unseen) {
+        for unseen in summarize_unseen(unseen) {
             writeln!(out, "Could not list {}, so this explanation may be incomplete.", unseen.line())?;
         }
         Ok(())

@@ -15,7 +15,9 @@ use offload::fs::{File, Metadata};
 
 use crate::record::{self, FILE_HEADER, FileContent};
 
-const LIFETIME_SECONDS: u64 = 300;
+pub const LIFETIME_SECONDS: u64 = 300;
+/// Enough for a history of the default size. With a larger one, every query reads the remaining files whole.
+const MAX_INDEX_BYTES: usize = 16 << 20;
 /// The limit on a file that is read; those that were written here are much smaller.
 const MAX_FILE_BYTES: u64 = 32 << 20;
 
@@ -36,12 +38,22 @@ pub struct Excerpt<'a> {
     pub newest: Option<u64>,
 }
 
-#[derive(Default)]
-pub struct Index(Mutex<Files>);
+pub struct Index {
+    files: Mutex<Files>,
+    max_bytes: usize,
+}
+
+impl Default for Index {
+    fn default() -> Index {
+        Index { files: Mutex::default(), max_bytes: MAX_INDEX_BYTES }
+    }
+}
 
 #[derive(Default)]
 struct Files {
     by_path: BTreeMap<PathBuf, Arc<FileIndex>>,
+    /// The memory that they take.
+    bytes: usize,
     /// When the first of them was indexed.
     since: i64,
 }
@@ -95,9 +107,9 @@ impl Index {
 
     /// Drops it if it is old.
     pub fn expire(&self, now: i64) {
-        let mut files = self.0.lock();
+        let mut files = self.files.lock();
         if now.abs_diff(files.since) >= LIFETIME_SECONDS {
-            files.by_path.clear();
+            *files = Files::default();
         }
     }
 
@@ -111,7 +123,7 @@ impl Index {
     ) -> io::Result<Arc<FileIndex>> {
         let mut file = File::open(path)?;
         let stamp = stamp_of(&file.metadata()?);
-        let known = self.0.lock().by_path.get(path).cloned();
+        let known = self.files.lock().by_path.get(path).cloned();
         let index = match known {
             Some(index) if index.stamp == stamp => index,
             _ => {
@@ -133,11 +145,19 @@ impl Index {
 
     fn insert(&self, path: &Path, index: FileIndex, now: i64) -> Arc<FileIndex> {
         let index = Arc::new(index);
-        let mut files = self.0.lock();
+        let mut files = self.files.lock();
         if files.by_path.is_empty() {
             files.since = now;
         }
-        files.by_path.insert(path.to_owned(), index.clone());
+
+        if let Some(outdated) = files.by_path.remove(path) {
+            files.bytes -= outdated.bytes();
+        }
+        let bytes = files.bytes + index.bytes();
+        if bytes <= self.max_bytes {
+            files.bytes = bytes;
+            files.by_path.insert(path.to_owned(), index.clone());
+        }
         index
     }
 }
@@ -152,9 +172,20 @@ impl FileIndex {
             let locations = by_directory.entry(directory_of(record.key).into()).or_default();
             locations.push(Location { key_hash: crc32fast::hash(record.key), bytes });
         }
+        by_directory.values_mut().for_each(Vec::shrink_to_fit);
 
         let newest = content.records.iter().map(|record| record.revision).max();
         FileIndex { stamp, by_directory, newest, is_damaged: content.is_damaged }
+    }
+
+    /// About the memory that it takes.
+    fn bytes(&self) -> usize {
+        /// A directory's entry in the map, and the overhead of its two allocations.
+        const DIRECTORY_BYTES: usize = 96;
+        let directories = self.by_directory.iter();
+        directories
+            .map(|(name, locations)| DIRECTORY_BYTES + name.len() + size_of_val(locations.as_slice()))
+            .sum()
     }
 
     /// An object's records are in the order in which they were written.
@@ -201,8 +232,24 @@ mod tests {
         assert_eq!(count(Some("/registry/secrets/a/other"), "/registry/secrets/b/"), 0);
 
         index.expire(299);
-        assert_eq!(index.0.lock().by_path.len(), 1);
+        assert_eq!(index.files.lock().by_path.len(), 1);
         index.expire(300);
-        assert!(index.0.lock().by_path.is_empty());
+        assert!(index.files.lock().by_path.is_empty());
+    }
+
+    #[test]
+    fn files_beyond_the_limit_are_read_but_not_kept() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let index = Index { max_bytes: 400, ..Index::default() };
+        let wanted = Wanted { key: Some(SECRET), directories: &|_| false };
+
+        for number in 0..10 {
+            let path = directory.path().join(format!("{number}-1.log"));
+            for (content, count) in [(&FORMAT_1[..FORMAT_1.len() - 1], 2), (FORMAT_1, 3)] {
+                std::fs::write(&path, content).expect("written");
+                assert_eq!(index.read(&path, &wanted, 0, &mut Vec::new()).content.records.len(), count);
+            }
+        }
+        assert_eq!(index.files.lock().by_path.len(), 2);
     }
 }

@@ -22,7 +22,7 @@ use store::{DataKey, Store};
 use tokio::sync::{Notify, OnceCell};
 use tokio::time::{sleep, timeout};
 
-use crate::index::{Excerpt, Index, Wanted};
+use crate::index::{self, Excerpt, Index, Wanted};
 use crate::pages::{PAGE_BYTES, PAGE_CHANGES};
 use crate::segments::{self, Limits, Segment, SegmentWriter};
 use crate::{erase, record};
@@ -112,7 +112,8 @@ impl Recorder {
     }
 
     async fn write_in_background(&self) {
-        let seconds = self.state.limits.segment_seconds().clamp(1, 3600).unsigned_abs();
+        // Without changes, files and the index still have to expire.
+        let seconds = self.state.limits.segment_seconds().unsigned_abs().min(index::LIFETIME_SECONDS);
         let mut is_failing = false;
         loop {
             if timeout(Duration::from_secs(seconds), self.queued.notified()).await.is_ok() {

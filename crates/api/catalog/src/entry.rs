@@ -113,6 +113,12 @@ pub(crate) const fn computed(cell: fn(&Value, Timestamp) -> Value) -> Cell {
     Cell::Fn(cell)
 }
 
+/// Upstream's table for kinds without columns of their own. It shows the time itself, where a CRD's `date` column shows an age.
+pub(crate) fn created_at_columns() -> Vec<Column> {
+    let created_at = computed(|object, _| object["metadata"]["creationTimestamp"].clone());
+    columns_reading(&["metadata.creationTimestamp"], &[column("Created At", "date", created_at)])
+}
+
 /// Like [`columns`], with computed cells. They read no fields but these, so that the rest need not be decoded.
 pub(crate) fn columns_reading(fields: &'static [&'static str], rest: &[Column]) -> Vec<Column> {
     let mut columns = columns(rest);

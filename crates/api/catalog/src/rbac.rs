@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::at::At;
 use crate::check;
-use crate::entry::{GroupVersion, column, columns, columns_reading, computed, wide_column};
+use crate::entry::{GroupVersion, column, columns_reading, computed, created_at_columns, wide_column};
 use crate::fill::{Fill, each_mut, fill, text};
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -49,7 +49,7 @@ fn binding_resource(base: Resource, validate: fn(&Value, &mut Errors)) -> Resour
 
 fn role_resource(base: Resource, validate: fn(&Value, &mut Errors)) -> Resource {
     Resource {
-        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: created_at_columns(),
         rules: Rules { validate, name: rbac_name, allow_create_on_update: true, ..Rules::default() },
         ..base
     }

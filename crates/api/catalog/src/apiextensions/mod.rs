@@ -13,12 +13,12 @@ pub use structural::structural_violations;
 
 use std::sync::Arc;
 
-use api_machinery::resource::{Cell, Resource, Rules, drop_status, keep_status};
+use api_machinery::resource::{Resource, Rules, drop_status, keep_status};
 use api_machinery::schema::Arena;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use crate::entry::{GroupVersion, column, columns, texts, with_status};
+use crate::entry::{GroupVersion, created_at_columns, texts, with_status};
 use crate::fill::{Fill, fill, has_condition, object_at, remove, set_if_absent, text};
 
 pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
@@ -30,7 +30,7 @@ pub(crate) fn entries(arena: &Arc<Arena>) -> Vec<Resource> {
         categories: texts(&["api-extensions"]),
         subresources: with_status(),
         has_generation: true,
-        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: created_at_columns(),
         rules: Rules {
             default,
             conversion_error: schema::decoding_error,

@@ -24,6 +24,7 @@ pub(crate) fn table() -> Vec<Column> {
             "lastTimestamp",
             "message",
             "reportingComponent",
+            "reportingInstance",
             "series",
             "source",
         ],
@@ -90,10 +91,11 @@ fn source_cell(event: &Value, _: Timestamp) -> Value {
         "" => text(event, "reportingComponent"),
         component => component,
     };
-    match text(&event["source"], "host") {
-        "" => Value::from(component),
-        host => Value::from(format!("{component}, {host}")),
-    }
+    let instance = match text(&event["source"], "host") {
+        "" => text(event, "reportingInstance"),
+        host => host,
+    };
+    if instance.is_empty() { Value::from(component) } else { Value::from(format!("{component}, {instance}")) }
 }
 
 pub(crate) fn selectable() -> Vec<SelectableField> {

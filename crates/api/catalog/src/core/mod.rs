@@ -17,8 +17,8 @@ use api_machinery::resource::{Cell, Resource, Rules, Scope, Subresources, Verb, 
 use api_machinery::schema::Arena;
 
 use crate::entry::{
-    GroupVersion, GroupVersionKind, column, columns, columns_reading, computed, selectable, selectable_flag,
-    subresource, texts, with_status,
+    GroupVersion, GroupVersionKind, column, columns, columns_reading, computed, created_at_columns,
+    selectable, selectable_flag, subresource, texts, with_status,
 };
 
 pub(crate) use endpoints::validate_endpoint_ip;
@@ -129,7 +129,7 @@ fn event_resource(v1: &GroupVersion) -> Resource {
 fn limit_range_resource(v1: &GroupVersion) -> Resource {
     Resource {
         short_names: texts(&["limits"]),
-        columns: columns(&[column("Created At", "date", Cell::Path(".metadata.creationTimestamp".into()))]),
+        columns: created_at_columns(),
         rules: Rules {
             default: quota::limit_range_defaults,
             validate: quota::validate_limit_range,

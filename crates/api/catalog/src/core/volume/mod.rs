@@ -17,6 +17,7 @@ pub(crate) use validate::{
 pub(crate) fn pvc_table() -> Vec<Column> {
     columns_reading(
         &[
+            "metadata.annotations",
             "metadata.deletionTimestamp",
             "spec.storageClassName",
             "spec.volumeAttributesClassName",
@@ -37,11 +38,7 @@ pub(crate) fn pvc_table() -> Vec<Column> {
                 "string",
                 computed(|pvc, _| cell_if_bound(pvc, &access_modes(&pvc["status"]["accessModes"]))),
             ),
-            column(
-                "StorageClass",
-                "string",
-                computed(|pvc, _| Value::from(text(&pvc["spec"], "storageClassName"))),
-            ),
+            column("StorageClass", "string", computed(class_cell)),
             column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
             column("Age", "string", Cell::Age),
             wide_column("VolumeMode", "string", computed(|pvc, _| volume_mode_cell(&pvc["spec"]))),
@@ -51,6 +48,12 @@ pub(crate) fn pvc_table() -> Vec<Column> {
 
 fn cell_if_bound(pvc: &Value, value: &str) -> Value {
     Value::from(if text(&pvc["spec"], "volumeName").is_empty() { "" } else { value })
+}
+
+/// The deprecated annotation takes precedence, as it does for binding.
+fn class_cell(object: &Value, _: jiff::Timestamp) -> Value {
+    let annotated = api_machinery::meta::annotation(object, validate::CLASS_ANNOTATION);
+    Value::from(annotated.unwrap_or_else(|| text(&object["spec"], "storageClassName")))
 }
 
 fn attributes_class_cell(object: &Value, _: jiff::Timestamp) -> Value {
@@ -75,6 +78,7 @@ fn phase_cell(object: &Value) -> Value {
 pub(crate) fn volume_table() -> Vec<Column> {
     columns_reading(
         &[
+            "metadata.annotations",
             "metadata.deletionTimestamp",
             "spec.accessModes",
             "spec.capacity",
@@ -98,11 +102,7 @@ pub(crate) fn volume_table() -> Vec<Column> {
             column("Reclaim Policy", "string", Cell::Path(".spec.persistentVolumeReclaimPolicy".into())),
             column("Status", "string", computed(|volume, _| phase_cell(volume))),
             column("Claim", "string", computed(claim_cell)),
-            column(
-                "StorageClass",
-                "string",
-                computed(|volume, _| Value::from(text(&volume["spec"], "storageClassName"))),
-            ),
+            column("StorageClass", "string", computed(class_cell)),
             column("VolumeAttributesClass", "string", computed(attributes_class_cell)),
             column("Reason", "string", computed(|volume, _| Value::from(text(&volume["status"], "reason")))),
             column("Age", "string", Cell::Age),

@@ -15,7 +15,7 @@ use crate::fill::{at_mut, remove, set, text};
 
 const ACCESS_MODES: &[&str] = &["ReadOnlyMany", "ReadWriteMany", "ReadWriteOnce", "ReadWriteOncePod"];
 const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
-const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
+pub(super) const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const MAX_DRIVER_NAME_BYTES: usize = 63;
 
 pub(crate) fn validate_pvc(pvc: &Value, errors: &mut Errors) {

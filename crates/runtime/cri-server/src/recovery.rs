@@ -28,7 +28,7 @@ pub async fn recover(runtime: &Arc<Runtime>) -> Result<()> {
     let mut copies: Vec<_> =
         container_records.iter_mut().filter_map(|(_, record)| Some(*record.sandbox.take()?)).collect();
     copies.retain(|copy| copy.instance.boot_id != runtime.node.boot_id);
-    recover_sandboxes(runtime, copies).await?;
+    recover_sandboxes(runtime, copies, &container_records).await?;
 
     let mut awaited = Vec::new();
     for (directory, record) in container_records {
@@ -93,7 +93,11 @@ async fn give_up(runtime: &Runtime, directory: &Path) {
 }
 
 /// `copies` stand in for the records that a power cut has kept from the disk.
-async fn recover_sandboxes(runtime: &Arc<Runtime>, copies: Vec<SandboxRecord>) -> Result<()> {
+async fn recover_sandboxes(
+    runtime: &Arc<Runtime>,
+    copies: Vec<SandboxRecord>,
+    containers: &[(PathBuf, ContainerRecord)],
+) -> Result<()> {
     let parent = runtime.layout.sandboxes();
     for copy in &copies {
         let directory = parent.join(copy.id());
@@ -108,7 +112,10 @@ async fn recover_sandboxes(runtime: &Arc<Runtime>, copies: Vec<SandboxRecord>) -
         }
     }
 
-    for (directory, record) in read_all(runtime, &parent).await? {
+    for (directory, record) in read_all::<SandboxRecord>(runtime, &parent).await? {
+        if record.is_held && record.instance.boot_id == runtime.node.boot_id {
+            restore_namespaces(&record, &directory, containers);
+        }
         recover_sandbox(runtime, record, directory).await;
     }
 
@@ -125,6 +132,29 @@ async fn recover_sandboxes(runtime: &Arc<Runtime>, copies: Vec<SandboxRecord>) -
 fn restore_record(directory: &Path, record: &SandboxRecord) -> Result<()> {
     host::files::create_dir(directory, 0o700)?;
     records::write_unsynced(directory, record)
+}
+
+/// The mounts are missing if this runtime is in another mount namespace than the last, or somebody has unmounted them. That must not
+/// restart running containers. A stopped sandbox has none.
+fn restore_namespaces(record: &SandboxRecord, directory: &Path, containers: &[(PathBuf, ContainerRecord)]) {
+    if shared::is_intact(record, directory) {
+        return;
+    }
+
+    let running = containers
+        .iter()
+        .filter(|(_, container)| container.sandbox_id == record.id())
+        .filter_map(|(bundle, _)| Identity::read(&bundle.join(oci_runtime::INIT_FILE)))
+        .find(Identity::is_alive);
+    if let Some(process) = running
+        && let Err(error) = shared::restore_namespaces(record, directory, process)
+    {
+        tracing::warn!(
+            id = record.id(),
+            error = format!("{error:#}"),
+            "failed to restore a sandbox's namespaces"
+        );
+    }
 }
 
 fn is_running(runtime: &Runtime, record: &SandboxRecord, directory: &Path) -> bool {

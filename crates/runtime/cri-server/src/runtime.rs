@@ -1,6 +1,7 @@
 //! What all operations share.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use anyhow::Result;
 use api_machinery::clock::Clock;
@@ -59,6 +60,12 @@ impl Runtime {
 
     pub fn container_statuses(&self, sandbox_id: &str) -> Vec<ContainerStatus> {
         self.containers_of(sandbox_id).iter().map(|container| container.to_cri()).collect()
+    }
+
+    pub fn mark_not_ready(&self, sandbox: &Sandbox) {
+        if sandbox.is_ready.swap(false, Ordering::Relaxed) {
+            self.publish(sandbox.id(), sandbox.id(), ContainerEventType::ContainerStoppedEvent);
+        }
     }
 
     /// Announces a change of a container, or of the sandbox itself.

@@ -197,13 +197,7 @@ async fn watch(runtime: Arc<Runtime>, sandbox: Arc<Sandbox>, pause: Identity) {
         tracing::warn!(id = sandbox.id(), %error, "failed to watch a sandbox's process; retrying");
         backoff.wait().await;
     }
-    mark_not_ready(&runtime, &sandbox);
-}
-
-fn mark_not_ready(runtime: &Runtime, sandbox: &Sandbox) {
-    if sandbox.is_ready.swap(false, Ordering::Relaxed) {
-        runtime.publish(sandbox.id(), sandbox.id(), ContainerEventType::ContainerStoppedEvent);
-    }
+    runtime.mark_not_ready(&sandbox);
 }
 
 pub async fn stop(runtime: Arc<Runtime>, request: StopPodSandboxRequest) -> Result<()> {
@@ -240,7 +234,7 @@ async fn tear_down(runtime: &Runtime, sandbox: &Sandbox) -> Result<()> {
             .context("the sandbox's process did not exit")??;
     }
     shared::release_uts_and_ipc(directory)?;
-    mark_not_ready(runtime, sandbox);
+    runtime.mark_not_ready(sandbox);
     containers::release_process_resources(runtime, &record.instance, directory).await?;
 
     if record.has_own_network() {

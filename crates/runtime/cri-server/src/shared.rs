@@ -3,11 +3,14 @@
 
 use std::io::{self, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use host::namespaces::on_own_thread;
+use host::process::Identity;
+use offload::PathExt;
 use offload::fs::File;
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, MountFlags};
@@ -79,12 +82,31 @@ pub fn create(record: &SandboxRecord, hostname: &str, directory: &Path) -> Resul
             rustix::system::sethostname(hostname.as_bytes()).context("failed to set the hostname")?;
         }
 
-        for Kind { name, file, .. } in mounted_kinds(record) {
-            named_netns::bind(&Path::new("/proc/thread-self/ns").join(name), &directory.join(file))
-                .with_context(|| format!("failed to mount the sandbox's {name} namespace"))?;
-        }
-        Ok(())
+        mount_namespaces(&mounted_kinds(record), Path::new("/proc/thread-self/ns"), directory)
     })?
+}
+
+/// Mounts again what a held sandbox has lost of its namespaces, from the first process of one of its containers.
+pub fn restore_namespaces(record: &SandboxRecord, directory: &Path, process: Identity) -> Result<()> {
+    let of_process = PathBuf::from(format!("/proc/{}/ns", process.pid));
+    // In a user namespace of its own, any container could have moved into other namespaces.
+    ensure!(
+        offload::fs::read_link(of_process.join("user"))? == offload::fs::read_link("/proc/self/ns/user")?,
+        "the container has left the pod's namespaces"
+    );
+
+    let mut lost = mounted_kinds(record);
+    lost.retain(|kind| !named_netns::is_mounted(&directory.join(kind.file)));
+    mount_namespaces(&lost, &of_process, directory)
+}
+
+/// `source` is the `ns` directory of a process or thread.
+fn mount_namespaces(kinds: &[Kind], source: &Path, directory: &Path) -> Result<()> {
+    for Kind { name, file, .. } in kinds {
+        named_netns::bind(&source.join(name), &directory.join(file))
+            .with_context(|| format!("failed to mount the sandbox's {name} namespace"))?;
+    }
+    Ok(())
 }
 
 /// Writes files below /proc for a held sandbox. A sysctl is that of the writer's namespaces, whichever /proc it uses.
@@ -137,14 +159,33 @@ pub fn is_intact(record: &SandboxRecord, directory: &Path) -> bool {
     mounted_kinds(record).iter().all(|kind| named_netns::is_mounted(&directory.join(kind.file)))
 }
 
+/// Whether a further container would share all that the earlier ones do.
+pub fn can_be_joined(record: &SandboxRecord, directory: &Path) -> bool {
+    let device = |path: &Path| path.stat().map(|found| found.dev()).ok();
+    let memory = device(&directory.join(SHARED_MEMORY));
+    let has_lost_memory = record.has_own_ipc() && (memory.is_none() || memory == device(directory));
+
+    !has_lost_memory && (!record.is_held || is_intact(record, directory))
+}
+
 /// Unmounts the namespaces that a pause process holds by itself. After this, no restart of the runtime takes a held sandbox for ready.
 pub fn release_uts_and_ipc(directory: &Path) -> Result<()> {
-    [UTS_NAMESPACE, IPC_NAMESPACE].iter().try_for_each(|name| rootfs::unmount(&directory.join(name)))
+    [UTS_NAMESPACE, IPC_NAMESPACE].iter().try_for_each(|name| release(&directory.join(name)))
 }
 
 /// Unmounts what detaching the network may still need, and the shared memory.
 pub fn release_rest(directory: &Path) -> Result<()> {
     [NETWORK_NAMESPACE, USER_NAMESPACE, SHARED_MEMORY]
         .iter()
-        .try_for_each(|name| rootfs::unmount(&directory.join(name)))
+        .try_for_each(|name| release(&directory.join(name)))
+}
+
+/// Removing the mount point also releases the copies of the mount in other pods' hostPath volumes, which would keep its memory in use.
+fn release(mount_point: &Path) -> Result<()> {
+    rootfs::unmount(mount_point)?;
+    // A pod must stop on a read-only disk too. The removal of its sandbox tries again.
+    if let Err(error) = host::remove::remove_tree(mount_point) {
+        tracing::warn!(%error, "failed to remove a mount point of a sandbox");
+    }
+    Ok(())
 }

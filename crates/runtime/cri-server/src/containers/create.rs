@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use cri::messages::{ContainerEventType, CreateContainerRequest, CreateContainerResponse, Mount};
 use image_store::{AcquiredImage, Layers};
 use offload::fs::File;
@@ -15,7 +15,7 @@ use crate::rootfs::Mounter;
 use crate::runtime::Runtime;
 use crate::spec::inputs::Inputs;
 use crate::state::{Container, Sandbox};
-use crate::{signals, spec};
+use crate::{shared, signals, spec};
 
 pub async fn create(
     runtime: Arc<Runtime>,
@@ -107,6 +107,12 @@ impl Bundle {
     fn create(&self, mut record: ContainerRecord, directory: &Path) -> Result<(ContainerRecord, Layers)> {
         let Self { runtime, sandbox, .. } = self;
         let pause = sandbox.running_pause()?;
+        if !shared::can_be_joined(&sandbox.record, &sandbox.directory) {
+            // The kubelet then replaces it.
+            runtime.mark_not_ready(sandbox);
+            bail!("the namespaces or the shared memory of sandbox {:?} were unmounted", sandbox.id());
+        }
+
         let image = self.acquire(record.config.image.as_ref().map_or("", |image| &image.image))?;
 
         let user_namespace = match sandbox.record.user_namespace() {

@@ -80,6 +80,50 @@ fn a_stopped_sandbox_stays_stopped_even_if_all_its_namespaces_are_the_nodes() {
     });
 }
 
+#[test]
+fn unmounting_a_sandbox_costs_no_running_container_and_lets_no_further_one_in() {
+    isolated(async {
+        let mut node = Node::builtin().await;
+        let pod = Pod::running("sleep 600");
+        let first = node.start_pod(&pod).await.unwrap();
+        let description = node.exec(&first.container, DESCRIBE).await;
+
+        // As a runtime finds it that starts in another mount namespace.
+        node.crash(async { drop(shell("umount builtin/sandboxes/*/*ns /run/netns/*").await) }).await;
+        assert_eq!(node.sandbox_status(&first.sandbox).await.state(), SandboxReady);
+        let second = node.start_container(&first.sandbox, &pod).await.unwrap();
+        assert_eq!(node.exec(&second, DESCRIBE).await, description);
+
+        for mount in ["ipcns", "shm"] {
+            let sandbox = node.start_pod(&pod).await.unwrap().sandbox;
+            shell(&format!("umount builtin/sandboxes/{sandbox}/{mount}")).await;
+            node.create_container(&sandbox, &pod).await.expect_err(mount);
+            assert_eq!(node.sandbox_status(&sandbox).await.state(), SandboxNotready, "{mount}");
+        }
+
+        node.remove_all_pods().await;
+        assert_eq!(mounts_of_pods().await, "");
+    });
+}
+
+#[test]
+fn a_host_path_keeps_nothing_of_a_stopped_sandbox() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let job = node.start_pod(&Pod::running("sleep 600")).await.unwrap().sandbox;
+        let mut exporter = Pod::running("sleep 600");
+        exporter.mount("builtin/sandboxes", "/host");
+        let exporter = node.start_pod(&exporter).await.unwrap().container;
+
+        let count = format!("grep -c {job} /proc/self/mountinfo");
+        assert_eq!(node.exec(&exporter, &count).await, "4\n");
+        node.client.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: job }).await.unwrap();
+        assert_eq!(node.exec(&exporter, &count).await, "0\n");
+
+        node.remove_all_pods().await;
+    });
+}
+
 /// The fixture is what a power cut left of a pod: its container's record, and an empty one of its sandbox.
 #[test]
 fn a_finished_container_is_known_although_its_sandboxs_record_never_reached_the_disk() {

@@ -38,7 +38,7 @@ pub(crate) const EVICTED: &str = "Evicted";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sandbox {
     pub id: String,
-    /// Whether its pause process runs.
+    /// Whether the runtime reports it as ready.
     pub ready: bool,
     /// The number of earlier sandboxes.
     pub attempt: u32,

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use host::cgroup::{Cpu, Hierarchy, Memory, Usage};
 use host::network::LinkStats;
@@ -14,6 +15,10 @@ use super::{Stats, StatsError};
 use crate::lifecycle::{RuntimePod, State};
 use crate::pod::{full_name, name, namespace, uid};
 use crate::podspec::PodCgroupNames;
+use crate::port_guard::open_network_namespace;
+
+/// Evictions depend on samples, and must not wait for a runtime that hangs.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Sample {
@@ -77,7 +82,28 @@ impl Stats {
         if is_cgroup_missing {
             self.fill_from_runtime(&mut sample).await;
         }
+        if tokio::time::timeout(TRAFFIC_TIMEOUT, self.fill_missing_traffic(&mut sample)).await.is_err() {
+            tracing::debug!("timed out reading the network statistics of sandboxes");
+        }
         Ok(sample)
+    }
+
+    /// Without a pause process, a pod has no process between its containers, or only in cgroups that a container has created.
+    async fn fill_missing_traffic(&self, sample: &mut Sample) {
+        for pod in sample.pods.iter_mut().filter(|pod| !pod.is_host_network && pod.network.is_empty()) {
+            match self.traffic_of_sandbox(&pod.sandbox_id).await {
+                Ok(links) => pod.network = links,
+                Err(error) => {
+                    tracing::debug!(%error, sandbox = pod.sandbox_id, "failed to read a sandbox's network statistics");
+                }
+            }
+        }
+    }
+
+    async fn traffic_of_sandbox(&self, id: &str) -> anyhow::Result<Vec<LinkStats>> {
+        let namespace = open_network_namespace(self.runtime.as_ref(), id).await?;
+        let read = move || host::links::in_namespace(&namespace, || host::network::link_stats(None));
+        Ok(small_code::spawn_blocking(read).await???)
     }
 
     /// Pods with a sandbox that runs.
@@ -225,7 +251,7 @@ fn pod_network_stats(
     let Some(sandbox) = subject.seen.ready_sandbox() else { return Ok(Vec::new()) };
 
     let running = subject.seen.containers.iter().filter(|container| container.state == State::Running);
-    // The sandbox's process lives longest, but CRI-O's sandboxes usually have none.
+    // The sandbox's process lives longest, but those of CRI-O and the built-in runtime usually have none.
     let ids = std::iter::once(&sandbox.id).chain(running.map(|container| &container.id));
     let cgroups = ids.map(|id| groups.container(&subject.group, id));
     let Some(process) = first_process(hierarchy, cgroups)? else { return Ok(Vec::new()) };

@@ -27,10 +27,12 @@ fn tools_find_what_they_expect_of_a_node() {
     let other_programs = [10248, 10250].map(|port| occupy_port(&cluster, port));
     cluster.begin();
     cluster.apply(DEPLOYMENT);
+    cluster.kubectl("run no-container --image missing --image-pull-policy Never");
     cluster.api().wait_until_ready::<Deployment>("app");
     cluster.inside(&format!("kill {}", other_programs.join(" ")));
 
-    let hash = cluster.kubectl("get pods -o jsonpath='{.items[0].metadata.labels.pod-template-hash}'");
+    let hash = cluster
+        .kubectl("get pods -l pod-template-hash -o jsonpath='{.items[0].metadata.labels.pod-template-hash}'");
     assert!(hash.len() == 10 && hash.chars().all(|digit| "456789bcdf".contains(digit)), "{hash}");
     cadvisor_has_the_series_of_dashboards(&cluster);
     crictl_gets_the_nodes_runtime(&cluster);
@@ -68,6 +70,7 @@ fn cadvisor_has_the_series_of_dashboards(cluster: &Cluster) {
         r#"container_sockets{container="main",.*} 1 "#,
         r#"container_memory_working_set_bytes{container="",id="[^"]*/kubepods","#,
         r#"container_network_receive_bytes_total{.*image="[^"].*pod="app-"#,
+        r#"container_network_receive_bytes_total{.*pod="no-container""#,
         r#"container_fs_limit_bytes{.*id="/".*} [1-9]"#,
         "container_scrape_error 0",
     ] {

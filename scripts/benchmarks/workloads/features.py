@@ -151,7 +151,7 @@ def measure_console(bench: Bench) -> None:
     bench.page("nodes", "/resources/nodes", "hollow-1")
     bench.page("a Deployment", "/resources/deployments.apps/team-0/app-0", "disk")
     bench.page("timeline", "/timeline", "app-")
-    bench.page("search", "/resources?q=app-20", "app-20")
+    bench.page("search", "/resources?q=app-20", "/app-20")
 
 
 def measure_history(bench: Bench) -> None:
@@ -268,7 +268,7 @@ def measure_node(bench: Bench) -> None:
     cluster.wait_for("the volumes' deletion", lambda: not cluster.get("/api/v1/persistentvolumes")["items"], interval=1)
     bench.wait_until_quiet()
     bench.command("why of a deleted pod", "why pod/data-0", "last words")
-    bench.page("a node's last day", "/resources/nodes/skiff-node?tab=Last+day", "data-")
+    bench.page("a node's last day", "/resources/nodes/skiff-node?tab=Last+day", "/pods/default/data-")
     bench.command("volume list, with deleted volumes", "volume list", "data-0")
     bench.command("volume undelete", "volume undelete data-{run}", "data-")
     for run in range(bench.runs):

@@ -5,7 +5,7 @@
 
 cp "$repository"/{Makefile,Cargo.toml,Cargo.lock,rust-toolchain.toml} .
 user mkdir bin
-ln -s /usr/bin/{bash,make,cp,cut,dirname,grep,id,install,ln,mkdir,mktemp,rm,sed,sha256sum,sort,stat,truncate} bin
+ln -s /usr/bin/{bash,make,cp,cut,dirname,grep,id,install,ln,mkdir,mktemp,readelf,rm,sed,sha256sum,sort,stat,truncate} bin
 fake() { printf '#!/bin/sh\n%s\n' "$2" | install /dev/stdin "bin/$1"; }
 run() { user env PATH=/srv/ann/bin "$@"; }
 fake rustc 'echo host: x86_64-unknown-linux-gnu'
@@ -56,5 +56,9 @@ releases 45 PLAIN_MB=45
 says "45000000 of at most 47500000" run scripts/checks/size release
 releases 50 PLAIN_MB=50
 refuses "too large" run scripts/checks/size release
+
+rm bin/readelf
+fake readelf 'echo "  Type: EXEC (Executable file)"'
+refuses "not position-independent" run make release
 
 refuses "but Cargo.toml has version" "$repository/.ci/release" check v0.0.1

@@ -74,6 +74,7 @@ async fn create(
 
     let owned_runtime = runtime.clone();
     let sysctls = run_blocking(record, directory, move |record, directory| {
+        owned_runtime.node.check_admits_process(&record.instance)?;
         host::files::create_dir(directory, 0o700)?;
         // First, so that whatever follows can be undone after a crash. Of a plain sandbox, its directory tells enough.
         let has_host_ports = record.config.port_mappings.iter().any(|port| port.host_port != 0);

@@ -45,7 +45,7 @@ pub fn directory() -> PathBuf {
     std::env::var_os(DIRECTORY_VARIABLE).unwrap().into()
 }
 
-fn cgroup_of(directory: &Path) -> String {
+pub fn cgroup_of(directory: &Path) -> String {
     format!("/{}", directory.file_name().unwrap().display())
 }
 

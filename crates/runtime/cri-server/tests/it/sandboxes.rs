@@ -2,9 +2,10 @@
 
 use cri::messages::PodSandboxState::{SandboxNotready, SandboxReady};
 use cri::messages::*;
+use host::cgroup::{Hierarchy, Limits};
 
 use crate::lifecycle::processes_named;
-use crate::node::{Node, Pod, isolated, shell};
+use crate::node::{Node, Pod, cgroup_of, directory, isolated, shell};
 
 /// Prints what the containers of a pod have in common.
 const DESCRIBE: &str = "hostname; cat /proc/sys/kernel/shm_rmid_forced /dev/shm/note; \
@@ -120,6 +121,31 @@ fn a_host_path_keeps_nothing_of_a_stopped_sandbox() {
         node.client.stop_pod_sandbox(StopPodSandboxRequest { pod_sandbox_id: job }).await.unwrap();
         assert_eq!(node.exec(&exporter, &count).await, "0\n");
 
+        node.remove_all_pods().await;
+    });
+}
+
+/// The kubelet blames the node for a refused sandbox, but the pod for a container that does not start.
+#[test]
+fn a_sandbox_is_refused_in_a_cgroup_that_admits_no_process() {
+    isolated(async {
+        let node = Node::builtin().await;
+        let pod = Pod::running("sleep 600");
+        let (hierarchy, parent) = (Hierarchy::detect().unwrap(), cgroup_of(&directory()));
+        let unlimited = Limits { pids: Some(-1), memory: Some(-1), ..Limits::default() };
+
+        for (limits, cause) in [
+            (Limits { pids: Some(0), ..unlimited }, "all of its 0 PIDs are in use"),
+            (Limits { memory: Some(128 << 10), ..unlimited }, "its memory limit is 131072 bytes"),
+        ] {
+            hierarchy.apply(&parent, &limits).unwrap();
+            let refusal = node.refusal(&pod).await;
+            assert!(refusal.contains(cause), "{refusal}");
+            assert_eq!(node.client.list_pod_sandbox(Default::default()).await.unwrap().items, []);
+        }
+
+        hierarchy.apply(&parent, &unlimited).unwrap();
+        node.start_pod(&pod).await.unwrap();
         node.remove_all_pods().await;
     });
 }

@@ -4,6 +4,7 @@ import argparse
 import http.client
 import json
 import resource
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
@@ -268,7 +269,7 @@ def measure_node(bench: Bench) -> None:
     cluster.wait_for("the volumes' deletion", lambda: not cluster.get("/api/v1/persistentvolumes")["items"], interval=1)
     bench.wait_until_quiet()
     bench.command("why of a deleted pod", "why pod/data-0", "last words")
-    bench.page("a node's last day", "/resources/nodes/skiff-node?tab=Last+day", "/pods/default/data-")
+    bench.page("a namespace's last day", "/resources/namespaces/default?tab=Last+day", "/pods/default/data-")
     bench.command("volume list, with deleted volumes", "volume list", "data-0")
     bench.command("volume undelete", "volume undelete data-{run}", "data-")
     for run in range(bench.runs):
@@ -277,12 +278,85 @@ def measure_node(bench: Bench) -> None:
     measure_wide_service(bench)
 
 
+def measure_backups(bench: Bench) -> None:
+    run_failing_pods(bench.cluster, bench.size)
+    bench.cluster.send("DELETE", f"{CORE}/pods")
+    with bench.timed("first backups of all volumes"):
+        for number in range(bench.size):
+            output(bench.skiff, "volume", "backup", f"data-{number}")
+
+    bench.command("volume backup", "volume backup data-0", "saved backup")
+    bench.command("volume list, with backups", "volume list", "data-0")
+    bench.command("volume check", "volume check data-0", "can be restored")
+    bench.command("volume restore", "volume restore data-{run}", "restored backup")
+
+    for volume in bench.cluster.get("/api/v1/persistentvolumes")["items"]:
+        shutil.rmtree(volume["spec"]["local"]["path"])
+    with bench.timed("volume restore --all"):
+        printed = output(bench.skiff, "volume", "restore", "--all")
+    for number in range(bench.size):
+        require(f"default/data-{number}: restored backup", printed, "volume restore --all")
+
+
+def run_configured_pods(cluster: Cluster, count: int) -> None:
+    """Each is a web server with a ConfigMap of its own."""
+    for number in range(count):
+        name = f"web-{number}"
+        cluster.send("POST", f"{CORE}/configmaps", {"metadata": {"name": name}, "data": {"page": "x" * 2000}})
+        container = {
+            "name": "main",
+            "image": "skiff.local/busybox:1.35",
+            "command": ["httpd", "-f"],
+            "volumeMounts": [{"name": "pages", "mountPath": "/pages"}],
+        }
+        spec = {"containers": [container], "volumes": [{"name": "pages", "configMap": {"name": name}}]}
+        cluster.send("POST", f"{CORE}/pods", {"metadata": {"name": name}, "spec": spec})
+    running = f"{CORE}/pods?fieldSelector=status.phase=Running"
+    cluster.wait_for("the pods", lambda: len(cluster.get(running)["items"]) == count, interval=1)
+
+
+def count_processes(pattern: str) -> int:
+    return len(subprocess.run(["pgrep", "--full", pattern], capture_output=True, check=False).stdout.split())
+
+
+def kill(cluster: Cluster, pattern: str) -> None:
+    """The benchmark's machine has a PID namespace, so this finds no process of the host."""
+    output("pkill", "-KILL", "--full", pattern)
+    cluster.wait_for(f"the exit of {pattern}", lambda: count_processes(pattern) == 0)
+
+
+def measure_offline(bench: Bench) -> None:
+    cluster = bench.cluster
+    run_configured_pods(cluster, bench.size)
+    bench.wait_until_quiet()
+    for run in range(bench.runs):
+        before = cluster.cpu_ms()
+        cluster.send("PATCH", f"{CORE}/configmaps/web-0", {"data": {"page": str(run)}}, MERGE_PATCH)
+        # The node saves a change within a second.
+        cluster.pause(2)
+        bench.record("a changed ConfigMap, with two idle seconds", cluster.cpu_ms() - before, "ms of CPU")
+
+    agent = output("pgrep", "--full", r"^\S+ agent ").strip()
+    arguments = Path(f"/proc/{agent}/cmdline").read_text().split("\0")[:-1]
+    kill(cluster, r"^\S+ (server|agent) ")
+    kill(cluster, "^httpd ")
+
+    began = time.monotonic()
+    with subprocess.Popen(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as restarted:
+        try:
+            cluster.wait_for("the containers", lambda: count_processes("^httpd ") == bench.size)
+        finally:
+            restarted.kill()
+    bench.record("a start without a server, which waits 10 s for one", (time.monotonic() - began) * 1000, "ms")
+
+
+PARTS = {"api": measure_api, "node": measure_node, "backups": measure_backups, "offline": measure_offline}
+
 parser = argparse.ArgumentParser(prog="python3 -m workloads.features")
-parser.add_argument("part", choices=["api", "node"])
+parser.add_argument("part", choices=PARTS)
 parser.add_argument("size", type=int)
 parser.add_argument("skiff", type=Path)
 parser.add_argument("data", type=Path, help="the server's data directory")
 parser.add_argument("--runs", type=int, required=True)
 flags = parser.parse_args()
-measure = measure_api if flags.part == "api" else measure_node
-measure(Bench(flags.skiff, flags.data, flags.size, flags.runs))
+PARTS[flags.part](Bench(flags.skiff, flags.data, flags.size, flags.runs))

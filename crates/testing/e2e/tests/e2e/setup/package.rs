@@ -98,25 +98,37 @@ fn check_install_script(builder: &Cluster) {
     run_script(&machine, &format!("{SCENARIOS}/install.sh"));
 }
 
+/// Builds the packages in the directory `packages` of a new machine.
+fn build_packages(machine_name: &str) -> Cluster {
+    let builder = Cluster::machine(machine_name, Form::Server).with_runtime(Runtime::Unset);
+    // The test binary is more than three times as large as a release's.
+    builder.inside(&format!(
+        "SKIFF_GZIP_LEVEL=1 {}/scripts/package {} {}/packages",
+        repository().display(),
+        binary().display(),
+        builder.state().display()
+    ));
+    builder
+}
+
+#[test]
+fn the_sbom_the_install_script_and_other_releases_fit_the_packages() {
+    let builder = build_packages("package-builder");
+    check_sbom(&builder);
+    check_install_script(&builder);
+    check_other_releases(&builder);
+}
+
 #[test]
 fn the_packages_install_and_run_the_example_outside_the_checkout() {
-    let cluster = Cluster::machine("package", Form::Server).with_runtime(Runtime::Unset);
+    let cluster = build_packages("package");
     let packages = cluster.state().join("packages");
     let packages = packages.display();
-    // The test binary is more than three times as large as a release's.
-    cluster.inside(&format!(
-        "SKIFF_GZIP_LEVEL=1 {}/scripts/package {} {packages}",
-        repository().display(),
-        binary().display()
-    ));
     assert_eq!(cluster.inside(&format!("cd {packages} && sha256sum --check SHA256SUMS | grep -c OK")), "3");
     cluster.inside(&format!(
         "rpm --dbpath {packages}/../rpm --query --list --package {packages}/*.rpm | grep -x /usr/bin/skiff"
     ));
     cluster.inside(&format!("tar -tzf {packages}/*.tar.gz | grep -x 'skiff-.*/bin/skiff'"));
-    check_sbom(&cluster);
-    check_install_script(&cluster);
-    check_other_releases(&cluster);
 
     overlay_system(&cluster);
     // Minimal systems tell dpkg to skip documentation.

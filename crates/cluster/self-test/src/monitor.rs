@@ -17,7 +17,7 @@ use crate::findings::{Debouncer, Finding};
 use crate::host_changes::HostChanges;
 use crate::node::TestedNode;
 use crate::postponement::Postponement;
-use crate::real_pods::{self, Circumstances};
+use crate::real_pods::{self, Circumstances, LastShortage};
 use crate::report::Report;
 use crate::runner::{POLL_INTERVAL, Progress};
 use crate::{components, conditions, frozen_pods, running_pods, shortages};
@@ -91,6 +91,7 @@ struct Sources {
     writes: Debouncer,
     repairs: Debouncer,
     postponement: Postponement,
+    last_shortage: LastShortage,
     /// `None` if no test would try the pod network.
     host_changes: Option<HostChanges>,
     /// Counts those changes, and the times that running pods have lost their network.
@@ -131,6 +132,7 @@ impl Sources {
             writes: Debouncer::new(POLLS_FOR_WRITES),
             repairs: Debouncer::new(POLLS_FOR_REPAIRS),
             postponement: Postponement::default(),
+            last_shortage: LastShortage::default(),
         }
     }
 
@@ -161,7 +163,7 @@ impl Sources {
         findings.extend(self.repairs.lasting(unrepaired));
         findings.extend(components::failing_processes(node));
         if let Some(pods) = &pods {
-            findings.extend(evaluate_real_pods(node, pods).await);
+            findings.extend(evaluate_real_pods(node, pods, &mut self.last_shortage).await);
         }
 
         let started_pods = node.kubelet.evidence.started_pods();
@@ -170,8 +172,12 @@ impl Sources {
     }
 }
 
-async fn evaluate_real_pods(node: &TestedNode, pods: &PodSettings) -> Vec<Finding> {
-    let failures = node.kubelet.evidence.failures();
+async fn evaluate_real_pods(
+    node: &TestedNode,
+    pods: &PodSettings,
+    last_shortage: &mut LastShortage,
+) -> Vec<Finding> {
+    let mut failures = node.kubelet.evidence.failures();
     if failures.iter().all(|failure| failure.blame == Blame::Unknown) {
         return Vec::new();
     }
@@ -183,6 +189,7 @@ async fn evaluate_real_pods(node: &TestedNode, pods: &PodSettings) -> Vec<Findin
         is_cidr_full: matches!(is_cidr_full, Ok(Ok(true))),
         has_shortage: shortages::lacks_pids_or_memory(node, pods).await,
     };
+    last_shortage.remove_outdated(&mut failures, circumstances, Instant::now());
     real_pods::evaluate(&failures, circumstances)
 }
 

@@ -4,6 +4,7 @@ use std::io;
 
 use kubelet::pod_evidence::{Blame, PodFailure};
 use pod_rules::node_problems::{CONTAINER_PROBLEM, POD_NETWORK_PROBLEM, PODS_CANNOT_START};
+use tokio::time::Instant;
 
 use crate::findings::Finding;
 use crate::remedies;
@@ -19,6 +20,33 @@ pub struct Circumstances {
     pub is_cidr_full: bool,
     /// Pods have used up the PIDs or the memory.
     pub has_shortage: bool,
+}
+
+/// When the node last lacked PIDs, memory or addresses. Pods back off, so their failures outlast such a time.
+#[derive(Debug, Default)]
+pub struct LastShortage {
+    is_ongoing: bool,
+    ended_at: Option<Instant>,
+}
+
+impl LastShortage {
+    /// Removes the refusals from before the end of a shortage, which would otherwise count against a node that has recovered.
+    pub fn remove_outdated(
+        &mut self,
+        failures: &mut Vec<PodFailure>,
+        circumstances: Circumstances,
+        now: Instant,
+    ) {
+        let is_ongoing = circumstances.has_shortage || circumstances.is_cidr_full;
+        if self.is_ongoing && !is_ongoing {
+            self.ended_at = Some(now);
+        }
+        self.is_ongoing = is_ongoing;
+
+        if let Some(end) = self.ended_at {
+            failures.retain(|failure| failure.blame == Blame::Node || failure.failed_at > end);
+        }
+    }
 }
 
 pub fn evaluate(failures: &[PodFailure], circumstances: Circumstances) -> Vec<Finding> {
@@ -107,6 +135,7 @@ mod tests {
             error: "refused".to_owned(),
             errno: None,
             only_class: None,
+            failed_at: Instant::now(),
         }
     }
 
@@ -136,6 +165,31 @@ mod tests {
 
         let findings = evaluate(&[full], Circumstances::default());
         assert!(findings[0].message.contains("Free space"), "{findings:?}");
+    }
+
+    #[test]
+    fn refusals_during_a_shortage_taint_no_node_once_it_is_over() {
+        let usual = Circumstances::default();
+        let start = Instant::now();
+        let at = |second| start + std::time::Duration::from_secs(second);
+
+        for short in
+            [Circumstances { has_shortage: true, ..usual }, Circumstances { is_cidr_full: true, ..usual }]
+        {
+            let mut shortage = LastShortage::default();
+            let mut poll = |now, failed_at, circumstances| {
+                let refusal =
+                    |namespace| PodFailure { failed_at, ..failure(&(namespace, Blame::RuntimeOrNetwork)) };
+                let mut failures = vec![refusal("a"), refusal("b")];
+                shortage.remove_outdated(&mut failures, circumstances, now);
+                evaluate(&failures, circumstances).first().map(|finding| finding.condition)
+            };
+
+            assert!(poll(at(10), at(5), short).is_some_and(|condition| condition != PODS_CANNOT_START));
+            assert_eq!(poll(at(20), at(15), usual), None);
+            assert_eq!(poll(at(30), at(15), usual), None);
+            assert_eq!(poll(at(40), at(35), usual), Some(PODS_CANNOT_START));
+        }
     }
 
     #[test]

@@ -152,6 +152,8 @@ pub struct PodFailure {
     pub errno: Option<i32>,
     /// The pod's QoS class, if pods of another class have started since.
     pub only_class: Option<&'static str>,
+    /// The latest attempt.
+    pub failed_at: Instant,
 }
 
 /// What the pods that have started since a failure say about it. Each QoS class has a cgroup of its own, which can be broken alone.
@@ -232,12 +234,14 @@ impl PodEvidence {
                 error,
                 errno: cause.downcast_ref::<NodeIoError>().and_then(|cause| cause.error.raw_os_error()),
                 only_class: None,
+                failed_at: Instant::now(),
             },
             since: Instant::now(),
             keeps_failing: false,
             class: qos_class(pod),
             standing: Standing::Unchallenged,
         });
+        record.failure.failed_at = Instant::now();
         if record.standing == Standing::Doubted {
             record.standing = Standing::OnlyItsClass;
         }
@@ -355,6 +359,7 @@ mod tests {
         fail();
         fail();
         assert_eq!((evidence.failures().len(), evidence.symptoms()), (1, 1));
+        assert_eq!(evidence.failures()[0].failed_at, Instant::now());
 
         evidence.record_sandbox(&pod("b", &json!({"hostNetwork": true})));
         assert_eq!(evidence.failures().len(), 1);

@@ -17,8 +17,9 @@ use crate::records::Instance;
 /// Monitors inherit it. Killing one would cost a container and free nothing.
 const OWN_OOM_SCORE: &str = "-999";
 const OOM_SCORE_FILE: &str = "/proc/self/oom_score_adj";
-/// Less than the kernel's memory for a process with namespaces of its own.
-const MIN_PROCESS_BYTES: u64 = 256 << 10;
+/// What the launcher needs in a container's cgroup.
+const PIDS_OF_A_START: u64 = 2;
+const BYTES_OF_A_START: u64 = 1 << 20;
 /// How long killed processes may take to leave their cgroup.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -107,21 +108,32 @@ impl Node {
         Ok(if self.hierarchy.is_some() { Some(path) } else { None })
     }
 
-    /// Fails if the cgroups above a sandbox's are so tight that a pause process could not start. Only a refused sandbox shows the
+    /// Fails if the cgroups above a sandbox's are so tight that no container could start. Only a refused sandbox shows the
     /// kubelet that this is not the fault of a container (ADR 47).
     pub fn check_admits_process(&self, instance: &Instance) -> Result<()> {
         let (Some(hierarchy), Some(cgroup)) = (&self.hierarchy, &instance.cgroup) else {
             return Ok(());
         };
-        let refusal = "no process can start in the pod's cgroup or one above it";
 
-        for pids in hierarchy.pid_ceilings_above(cgroup).context("failed to read the PID limits")? {
-            ensure!(pids.available() > 0, "{refusal}: all of its {} PIDs are in use", pids.limit);
+        for group in Path::new(cgroup).ancestors().skip(1).filter_map(Path::to_str) {
+            let Some(pids) = hierarchy.pid_ceiling(group).context("failed to read a PID limit")? else {
+                continue;
+            };
+            ensure!(
+                pids.available() >= PIDS_OF_A_START,
+                "no container can start in the cgroup {group}: {} of its {} PIDs are in use",
+                pids.used,
+                pids.limit
+            );
         }
+
         if let Some(bytes) =
-            hierarchy.memory_ceiling_above(cgroup).context("failed to read the memory limits")?
+            hierarchy.memory_ceiling_above(cgroup).context("failed to read a memory limit")?
         {
-            ensure!(bytes >= MIN_PROCESS_BYTES, "{refusal}: its memory limit is {bytes} bytes");
+            ensure!(
+                bytes >= BYTES_OF_A_START,
+                "no container can start: the pod, or a cgroup above it, has a memory limit below 1 MiB"
+            );
         }
         Ok(())
     }

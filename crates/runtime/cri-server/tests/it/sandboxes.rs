@@ -135,16 +135,16 @@ fn a_sandbox_is_refused_in_a_cgroup_that_admits_no_process() {
         let unlimited = Limits { pids: Some(-1), memory: Some(-1), ..Limits::default() };
 
         for (limits, cause) in [
-            (Limits { pids: Some(0), ..unlimited }, "all of its 0 PIDs are in use"),
-            (Limits { memory: Some(128 << 10), ..unlimited }, "its memory limit is 131072 bytes"),
+            (Limits { pids: Some(1), ..unlimited }, format!("cgroup {parent}: 0 of its 1 PIDs are in use")),
+            (Limits { memory: Some(300 << 10), ..unlimited }, "a memory limit below 1 MiB".to_owned()),
         ] {
             hierarchy.apply(&parent, &limits).unwrap();
             let refusal = node.refusal(&pod).await;
-            assert!(refusal.contains(cause), "{refusal}");
+            assert!(refusal.contains(&cause), "{refusal}");
             assert_eq!(node.client.list_pod_sandbox(Default::default()).await.unwrap().items, []);
         }
 
-        hierarchy.apply(&parent, &unlimited).unwrap();
+        hierarchy.apply(&parent, &Limits { pids: Some(2), ..unlimited }).unwrap();
         node.start_pod(&pod).await.unwrap();
         node.remove_all_pods().await;
     });

@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Which tests `make test` leaves to which part of `make test-full`. A test is in the first part that has a substring of its name, and
-# in `make test` if none has. Every feature keeps one end-to-end path there.
+# in `make test` if none has. A feature keeps one end-to-end path there, unless docs/development/testing.md names it.
 
 test_parts=(comparisons faults procedures forecasts variants)
 
@@ -40,7 +40,6 @@ declare -A tests_of_part=(
     operations::rollouts::
     operations::stalls::
     operations::supervision::a_hung_agent
-    operations::supervision::a_hung_runtime
     operations::supervision::parts_that_keep_failing
     operations::volumes::faults::
     setup::local_cluster::a_cluster_under_tmp
@@ -48,7 +47,7 @@ declare -A tests_of_part=(
     volume_faults::the_volumes_of_a_pod
   "
 
-  # Long sequences of steps, for features that a shorter test also covers.
+  # Long sequences of steps.
   [procedures]="
     api::tunnel::certificates_are_renewed
     network::https::

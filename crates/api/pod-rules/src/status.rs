@@ -63,3 +63,19 @@ pub fn is_active(pod: &impl PodView) -> bool {
 pub fn node_name(pod: &impl PodView) -> &str {
     pod.node_name().unwrap_or("")
 }
+
+/// The names of the containers of which the pod's status shows an instance.
+pub fn containers_that_existed(pod: &Pod) -> Vec<&str> {
+    let Some(status) = &pod.status else { return Vec::new() };
+    let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let existed = containers.filter(|container| {
+        container.container_id.is_some()
+            || container.last_state.as_ref().is_some_and(|last| last.terminated.is_some())
+    });
+    existed.map(|container| container.name.as_str()).collect()
+}
+
+/// Whether the pod has got past the set-up of its volumes before.
+pub fn has_had_containers(pod: &Pod) -> bool {
+    phase(pod) == "Running" || !containers_that_existed(pod).is_empty()
+}

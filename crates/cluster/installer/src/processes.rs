@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use host::process::Identity;
 use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
-use kubelet::managed_runtime::is_pod_process;
+use kubelet::managed_runtime::lookup::is_pod_process;
 use offload::PathExt;
 use settings::command_line::Origin;
 use settings::config_file;

@@ -79,7 +79,7 @@ impl AddressingFlags {
                 found.push(address);
             }
         }
-        if found.is_empty() { vec![host::system::primary_address()] } else { found }
+        if found.is_empty() { vec![host::network::primary_address()] } else { found }
     }
 
     /// `--node-ip`, which may be empty.

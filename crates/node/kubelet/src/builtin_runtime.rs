@@ -12,7 +12,7 @@ use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::config::Config;
+use crate::managed_runtime::config::RuntimeConfig;
 use crate::network::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
 use crate::paths::{builtin_runtime_dir_in, cni_config_dir_in};
 use crate::runtime_daemon::{DaemonError, RuntimeDaemon, environment, socket_path, write_private};
@@ -58,7 +58,7 @@ pub(crate) fn daemon_under(data_dir: &Path) -> RuntimeDaemon {
 }
 
 impl BuiltinRuntime {
-    pub(crate) fn new(config: &Config) -> Result<Self, DaemonError> {
+    pub(crate) fn new(config: &RuntimeConfig) -> Result<Self, DaemonError> {
         let daemon = daemon_under(&config.configured_data_dir);
         daemon.create_directories()?;
         // Installers of pod networks expect it, because containerd creates it.
@@ -87,7 +87,7 @@ impl BuiltinRuntime {
             // Containers can be stopped and removed with the defaults too.
             Err(error @ FileError::Damaged { .. }) => {
                 tracing::warn!(%error, "using the default settings of the built-in runtime");
-                render_arguments(&Config::new("", data_dir), &daemon)
+                render_arguments(&RuntimeConfig::under(data_dir), &daemon)
             }
             Err(error) => return Err(DaemonError::File { path: file, cause: error.into() }),
         };
@@ -166,7 +166,7 @@ fn read_invocation(path: &Path) -> Result<Option<Invocation>, FileError> {
     damage::read_json(path, Some(Format("format", INVOCATION_FORMAT)))
 }
 
-fn render_arguments(config: &Config, daemon: &RuntimeDaemon) -> Vec<String> {
+fn render_arguments(config: &RuntimeConfig, daemon: &RuntimeDaemon) -> Vec<String> {
     let mut arguments = vec!["runtime".to_owned()];
     let mut add = |flag: &str, value: &str| arguments.extend([flag.to_owned(), value.to_owned()]);
     add("--root", &daemon.directory.to_string_lossy());
@@ -216,7 +216,7 @@ mod tests {
     #[test]
     fn the_fingerprint_changes_with_the_binary_and_the_registries() {
         let data = tempfile::tempdir().expect("a directory");
-        let mut config = Config::new("node-1", data.path());
+        let mut config = RuntimeConfig::under(data.path());
         config.builtin.program = data.path().join("skiff");
         config.builtin.registries_file = Some(data.path().join("registries.yaml"));
         let runtime = BuiltinRuntime::new(&config).expect("directories");

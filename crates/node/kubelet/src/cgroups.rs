@@ -11,9 +11,9 @@ use offload::Mutex;
 use tokio::time::Instant;
 
 use crate::cpu_manager::CpuManager;
+use crate::io_error::NodeIoError;
 use crate::metrics::CGROUP_DURATION;
 use crate::pod::{spec, uid};
-use crate::pod_evidence::NodeIoError;
 use crate::podspec::{PodCgroupNames, cpu_shares, qos_class, with_cfs_period};
 
 pub(crate) struct CgroupManager {

@@ -21,6 +21,11 @@ impl EventRecorder {
         Self { recorder: Recorder::limited(context, "kubelet", name, rate), node }
     }
 
+    /// For code that records its own events as the kubelet.
+    pub fn recorder(&self) -> Recorder {
+        self.recorder.clone()
+    }
+
     pub fn node_event(&self, kind: EventType, reason: &str, note: impl Into<String>) {
         self.recorder.event(&self.node, kind, reason, note);
     }

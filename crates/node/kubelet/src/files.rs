@@ -4,9 +4,10 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use host::damage::{self, FileError};
+use offload::PathExt;
 use small_code::StableSort;
 
-use crate::pod_evidence::NodeIoError;
+use crate::io_error::NodeIoError;
 
 /// Creates one of the kubelet's own directories, with its parents.
 pub(crate) fn create_dir(path: &Path, mode: u32) -> Result<(), NodeIoError> {
@@ -45,4 +46,14 @@ pub(crate) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     };
     paths.stable_sort();
     Ok(paths)
+}
+
+/// Removes dangling links.
+pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
+    for link in list(directory)? {
+        if link.is_link() && !link.is_present() {
+            remove_file(&link)?;
+        }
+    }
+    Ok(())
 }

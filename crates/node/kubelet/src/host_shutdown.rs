@@ -101,7 +101,7 @@ pub async fn stop_containers(
     data_dir: &Path,
     limits: GraceLimits,
 ) -> Result<usize, cri::Error> {
-    crate::local_path::thaw_paused_pods(data_dir);
+    crate::pod_pauses::thaw_paused_pods(data_dir);
 
     let mut pods: BTreeMap<PathBuf, Vec<Container>> = BTreeMap::new();
     for container in client.containers(None).await? {
@@ -186,7 +186,7 @@ impl Termination<'_> {
             let pod_ip = match network {
                 Some(network) if !network.ip.is_empty() => network.ip,
                 // A pod in the host's network has no address of its own.
-                _ => host::system::primary_address().to_string(),
+                _ => host::network::primary_address().to_string(),
             };
             run_hook(self.runtime, spec, &container.id, &pod_ip, hook, self.deadline - Instant::now())
                 .await?;

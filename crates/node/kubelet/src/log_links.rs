@@ -5,21 +5,17 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
-use offload::PathExt;
 
-use crate::files;
+use crate::paths::Paths;
 use crate::pod::{name, namespace};
+use crate::podspec::log_directory_name;
 
-/// Upstream's default `podLogsDir`.
-pub const POD_LOGS: &str = "/var/log/pods";
 /// The limit of a file name.
 const MAX_FILE_NAME: usize = 255;
 const SUFFIX: &str = ".log";
 
-/// The directory of links for a pod log directory.
-#[must_use]
-pub fn links_beside(pod_logs: &Path) -> PathBuf {
-    pod_logs.with_file_name("containers")
+pub(crate) fn log_directory(paths: &Paths, pod: &Pod) -> PathBuf {
+    paths.logs_dir().join(log_directory_name(pod))
 }
 
 /// Creates the link to a container's log. A name that is too long is truncated, as in upstream's `logSymlink`.
@@ -34,21 +30,13 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
     }
 }
 
-/// Removes dangling links.
-pub fn remove_dead_links(directory: &Path) -> io::Result<()> {
-    for link in files::list(directory)? {
-        if link.is_link() && !link.is_present() {
-            files::remove_file(&link)?;
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::files::remove_dead_links;
+    use crate::paths::links_beside;
 
     #[test]
     fn a_link_names_its_container_and_is_removed_with_its_log() {

@@ -6,12 +6,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use api_client::informer::{Change, Informer};
 use api_machinery::value_ext::ValueExt;
-use k8s_openapi::api::core::v1::Node;
 use offload::PathExt;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 
 use crate::files;
 
@@ -29,42 +26,6 @@ pub(crate) const CNI_VERSION: &str = "0.4.0";
 pub(crate) const FILE: &str = "10-skiff.conflist";
 /// Parts of the names of files that come with container tools, and are not meant for a cluster.
 const PACKAGED: [&str; 4] = ["crio", "podman", "nerdctl", "loopback"];
-
-/// The CIDRs in the setting `podCIDR`, which separates them by commas.
-pub(crate) fn configured_pod_cidrs(setting: Option<&str>) -> Vec<String> {
-    let Some(list) = setting else { return Vec::new() };
-    list.split(',').map(str::to_owned).collect()
-}
-
-/// Keeps `pod_cidrs` equal to the Node's `spec.podCIDRs`. It is never emptied.
-pub(crate) fn watch_pod_cidrs(own_node: &Informer<Node>, pod_cidrs: watch::Sender<Vec<String>>) {
-    own_node.on_change(move |change: Change<'_, Node>| {
-        let Some(spec) = change.new.and_then(|node| node.spec.as_ref()) else { return };
-        let assigned = match (&spec.pod_cidrs, &spec.pod_cidr) {
-            (Some(all), _) if !all.is_empty() => all.as_slice(),
-            (_, Some(only)) if !only.is_empty() => std::slice::from_ref(only),
-            _ => return,
-        };
-
-        pod_cidrs.send_if_modified(|current| {
-            let has_changed = current.as_slice() != assigned;
-            if has_changed {
-                assigned.clone_into(current);
-            }
-            has_changed
-        });
-    });
-}
-
-/// A sandbox's addresses as a pod reports them: one per family, first that of the node's primary address. The runtime
-/// puts IPv4 first whatever the cluster prefers.
-pub(crate) fn order_pod_ips(sandbox: &[String], node: &[String]) -> Vec<String> {
-    let is_ipv6 = |text: &String| text.parse::<IpAddr>().is_ok_and(|address| address.is_ipv6());
-    let prefers_ipv6 = node.first().is_some_and(is_ipv6);
-    let primary = sandbox.iter().find(|ip| is_ipv6(ip) == prefers_ipv6);
-    let secondary = sandbox.iter().find(|ip| is_ipv6(ip) != prefers_ipv6);
-    primary.into_iter().chain(secondary).cloned().collect()
-}
 
 /// The CNI configuration. `pod_cidrs` has one CIDR per family; `addresses` is the IPAM data
 /// directory; without `mtu` the kernel's default applies.
@@ -248,9 +209,6 @@ mod tests {
         let ipam = &serde_json::from_str::<serde_json::Value>(&text).expect("JSON")["plugins"][0]["ipam"];
         assert_eq!(ipam["ranges"], json!([[{"subnet": "fd42::/64"}], [{"subnet": "10.42.7.0/24"}]]));
         assert_eq!(ipam["routes"], json!([{"dst": "::/0"}, {"dst": "0.0.0.0/0"}]));
-        let sandbox = ["10.42.7.2", "fd42::2", "fd42::3"].map(String::from);
-        assert_eq!(order_pod_ips(&sandbox, &["fd30::1".into()]), ["fd42::2", "10.42.7.2"]);
-        assert_eq!(order_pod_ips(&sandbox, &["192.0.2.1".into()]), ["10.42.7.2", "fd42::2"]);
     }
 
     #[test]

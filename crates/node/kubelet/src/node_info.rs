@@ -21,7 +21,7 @@ impl NodeInfo {
         }
         runtime
             .ready_sandbox()
-            .map(|sandbox| crate::network::order_pod_ips(&sandbox.ips, &self.facts.addresses))
+            .map(|sandbox| crate::pod_ips::order_pod_ips(&sandbox.ips, &self.facts.addresses))
             .unwrap_or_default()
     }
 

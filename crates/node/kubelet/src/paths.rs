@@ -4,13 +4,11 @@ use std::path::{Path, PathBuf};
 
 use host::known_mounts::KnownMounts;
 use host::mount::Mounts;
-use k8s_openapi::api::core::v1::Pod;
 use offload::PathExt;
 use pod_rules::local_path::PRIVATE_DIRECTORY;
 use small_code::StableSort;
 
-use crate::log_links;
-use crate::podspec::log_directory_name;
+use crate::files;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Paths {
@@ -23,6 +21,12 @@ pub(crate) struct Paths {
 }
 
 impl Paths {
+    /// The default layout of a data directory that has no symlink in its path.
+    pub fn under(data_dir: &Path) -> Self {
+        let data_dir = data_dir.to_owned();
+        Self { configured_data_dir: data_dir.clone(), data_dir, pod_logs_dir: None, storage_dir: None }
+    }
+
     pub fn agent_dir(&self) -> PathBuf {
         agent_dir_in(&self.data_dir)
     }
@@ -41,7 +45,7 @@ impl Paths {
     }
 
     pub fn links_dir(&self) -> Option<PathBuf> {
-        self.pod_logs_dir.as_deref().map(log_links::links_beside)
+        self.pod_logs_dir.as_deref().map(links_beside)
     }
 
     /// The directories of local-path volumes, which outlive pods.
@@ -125,10 +129,6 @@ impl Paths {
         self.pods_dir().join(uid)
     }
 
-    pub fn log_dir(&self, pod: &Pod) -> PathBuf {
-        self.logs_dir().join(log_directory_name(pod))
-    }
-
     /// The file of a `Localhost` seccomp profile. Add-ons install profiles below upstream's root.
     pub fn seccomp_profile(&self, name: &str) -> PathBuf {
         let own = self.agent_dir().join("seccomp").join(name);
@@ -137,7 +137,7 @@ impl Paths {
 
     pub fn remove_dead_links(&self) {
         if let Some(links) = self.links_dir()
-            && let Err(error) = log_links::remove_dead_links(&links)
+            && let Err(error) = files::remove_dead_links(&links)
         {
             tracing::warn!(%error, directory = %links.display(), "failed to remove dangling container log links");
         }
@@ -162,6 +162,14 @@ pub(crate) fn cni_links_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/cni/bin")
 }
 
+/// The directory of container log links for a pod log directory.
+#[must_use]
+pub fn links_beside(pod_logs: &Path) -> PathBuf {
+    pod_logs.with_file_name("containers")
+}
+
+/// Upstream's default `podLogsDir`.
+pub const POD_LOGS: &str = "/var/log/pods";
 /// Upstream's default `--root-dir`, which the manifests of drivers and plugins assume.
 pub(crate) const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// The directories below it that CSI and DRA drivers use. Skiff keeps them in the agent directory.

@@ -159,19 +159,3 @@ pub(crate) const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 pub(crate) fn is_critical(pod: &Pod) -> bool {
     is_mirror(pod) || spec(pod).priority.unwrap_or(0) >= CRITICAL_PRIORITY
 }
-
-/// The names of the containers of which the pod's status shows an instance.
-pub(crate) fn containers_that_existed(pod: &Pod) -> Vec<&str> {
-    let Some(status) = &pod.status else { return Vec::new() };
-    let containers = status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
-    let existed = containers.filter(|container| {
-        container.container_id.is_some()
-            || container.last_state.as_ref().is_some_and(|last| last.terminated.is_some())
-    });
-    existed.map(|container| container.name.as_str()).collect()
-}
-
-/// Whether the pod has got past the set-up of its volumes before.
-pub(crate) fn has_had_containers(pod: &Pod) -> bool {
-    pod_rules::status::phase(pod) == "Running" || !containers_that_existed(pod).is_empty()
-}

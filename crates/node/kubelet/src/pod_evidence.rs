@@ -4,8 +4,6 @@
 //! symptom, which asks for a self-test.
 
 use std::collections::BTreeMap;
-use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,17 +11,12 @@ use k8s_openapi::api::core::v1::{Pod, PodSecurityContext};
 use offload::Mutex;
 use tokio::time::Instant;
 
+use crate::io_error::NodeIoError;
 use crate::pod::{all_containers, full_name, is_host_network, namespace, spec, uid};
 use crate::podspec::{pod_limits, qos_class};
 
 /// A step that has failed over this time keeps failing.
 const PERSISTENCE: Duration = Duration::from_secs(10);
-
-const EIO: i32 = 5;
-const ENFILE: i32 = 23;
-const EMFILE: i32 = 24;
-/// What ext4 and XFS return for damaged metadata.
-const EUCLEAN: i32 = 117;
 
 /// A sandbox's process starts within these limits, of bytes and of microseconds per period.
 const SUFFICIENT_MEMORY: i64 = 32 << 20;
@@ -33,36 +26,6 @@ const MAPPED_IDS: std::ops::Range<i64> = 0..65_535;
 /// Annotations that mean nothing to runtimes and CNI plugins.
 const INERT_ANNOTATIONS: [&str; 4] =
     ["kubectl.kubernetes.io/", "kubernetes.io/config.", "prometheus.io/", "checksum/"];
-
-/// A failure in one of the kubelet's own directories or cgroups, as opposed to a path that a pod names.
-#[derive(Debug, thiserror::Error)]
-#[error("failed to {action} {}: {error}", path.display())]
-pub(crate) struct NodeIoError {
-    action: &'static str,
-    path: PathBuf,
-    error: io::Error,
-}
-
-impl NodeIoError {
-    pub fn during(action: &'static str, path: impl AsRef<Path>) -> impl FnOnce(io::Error) -> Self {
-        move |error| Self { action, path: path.as_ref().to_owned(), error }
-    }
-
-    /// Other errors, such as a name that is too long or a limit that is out of range, may come from the pod.
-    fn is_fault_of_node(&self) -> bool {
-        // `WouldBlock` is how a cgroup refuses further descendants.
-        let is_unusable = matches!(
-            self.error.kind(),
-            ErrorKind::ReadOnlyFilesystem
-                | ErrorKind::StorageFull
-                | ErrorKind::QuotaExceeded
-                | ErrorKind::StaleNetworkFileHandle
-                | ErrorKind::TimedOut
-                | ErrorKind::WouldBlock
-        );
-        is_unusable || matches!(self.error.raw_os_error(), Some(EIO | EUCLEAN | ENFILE | EMFILE))
-    }
-}
 
 /// Who may have caused a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,7 +195,7 @@ impl PodEvidence {
                 pod: full_name(pod),
                 blame,
                 error,
-                errno: cause.downcast_ref::<NodeIoError>().and_then(|cause| cause.error.raw_os_error()),
+                errno: cause.downcast_ref::<NodeIoError>().and_then(NodeIoError::errno),
                 only_class: None,
                 failed_at: Instant::now(),
             },
@@ -285,6 +248,8 @@ impl PodEvidence {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{self, ErrorKind};
+
     use serde_json::{Value, json};
 
     use super::*;

@@ -12,9 +12,10 @@ use offload::PathExt;
 
 use crate::cgroups::CgroupManager;
 use crate::dra::DraManager;
+use crate::io_error::NodeIoError;
+use crate::log_links::log_directory;
 use crate::paths::{Paths, unmount_and_remove};
 use crate::pod::uid;
-use crate::pod_evidence::NodeIoError;
 use crate::volumes::VolumeManager;
 use crate::{files, self_test_link, user_namespaces};
 
@@ -38,7 +39,7 @@ impl PodSetup {
         files::create_dir(&directory, 0o750)?;
         files::create_dir(&directory.join("volumes"), 0o750)?;
         // Logs often have a file system of their own, which may be frozen.
-        let log_dir = self.paths.log_dir(pod);
+        let log_dir = log_directory(&self.paths, pod);
         if !log_dir.is_directory() {
             let created =
                 self.volumes.path_prober.run(&log_dir, |path| host::files::create_dir(path, 0o755)).await;
@@ -66,7 +67,7 @@ impl PodSetup {
 
     /// Removes the directories of a pod that was torn down. After a failure the next kubelet start tries again.
     pub fn remove_directories(&self, pod: &Pod) {
-        for directory in [self.paths.log_dir(pod), self.paths.pod_dir(uid(pod))] {
+        for directory in [log_directory(&self.paths, pod), self.paths.pod_dir(uid(pod))] {
             if let Err(error) = unmount_and_remove(self.mounts.as_ref(), &directory) {
                 tracing::warn!(%error, directory = %directory.display(), "failed to remove a pod directory");
             }

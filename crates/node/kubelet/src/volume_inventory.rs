@@ -279,7 +279,7 @@ mod tests {
     /// Takes the inventory of a volume, moves that to `old`, and runs a script that makes a new `volume`.
     fn compare_after(script: &str) -> Comparison {
         let data = tempfile::tempdir().expect("a directory");
-        let paths = crate::Config::new("n", data.path()).paths();
+        let paths = Paths::under(data.path());
         let volume = data.path().join("volume");
         let run = |script: &str| {
             // File times advance with the kernel's tick.
@@ -337,7 +337,7 @@ mod tests {
     #[test]
     fn format_1_is_read_and_needs_no_birth_time() {
         let data = tempfile::tempdir().expect("a directory");
-        let paths = crate::Config::new("n", data.path()).paths();
+        let paths = Paths::under(data.path());
         let volume = data.path().join("volume");
         for directory in [&volume, &paths.volume_inventories()] {
             std::fs::create_dir_all(directory).expect("created");

@@ -22,9 +22,10 @@ use transport::stream::Stream;
 use crate::events::EventRecorder;
 use crate::hung_paths::PathProber;
 use crate::keyed_lock::KeyedLock;
-pub use crate::local_path::Pause;
-use crate::local_path::{self, DeletedVolumes, Limits, PodPauser, quota};
+use crate::local_path::{self, DeletedVolumes, Limits, quota};
 use crate::paths::Paths;
+pub use crate::pod_pauses::Pause;
+use crate::pod_pauses::PodPauser;
 use crate::volume_inventory;
 use crate::volumes::replaced_directory::{UsedDirectory, find_lack};
 pub use crate::volumes::replaced_directory::{birth_record, birth_time, recorded_birth};
@@ -62,12 +63,17 @@ pub struct NodeVolumes {
 impl NodeVolumes {
     /// Those of a simulated node, whose directories are real and whose pods are not.
     pub fn simulated(context: Context, node_name: String, data_dir: PathBuf, disk_fault: DiskFault) -> Self {
-        let paths =
-            Paths { configured_data_dir: data_dir.clone(), data_dir, pod_logs_dir: None, storage_dir: None };
+        let paths = Paths::under(&data_dir);
         let events = EventRecorder::new(&context, &node_name, None);
         let limits = Limits { thresholds: Default::default() };
         Self {
-            deleted: DeletedVolumes::new(context.clone(), paths.clone(), events, limits),
+            deleted: DeletedVolumes::new(
+                context.clone(),
+                &node_name,
+                paths.clone(),
+                events.recorder(),
+                limits,
+            ),
             context,
             node_name,
             paths,

@@ -21,8 +21,7 @@ use kube_proxy::plan::Ranges;
 use kube_proxy::status::ProxyHealth;
 use kube_proxy::test_service::TestService;
 use kubelet::config::ServerTls;
-use kubelet::log_links::POD_LOGS;
-use kubelet::managed_runtime::runtime_socket;
+use kubelet::paths::POD_LOGS;
 use pod_network::access::UpgradeTrial;
 use pod_network::node::NodeNetwork;
 use self_test::TestedNode;
@@ -133,7 +132,7 @@ async fn start_components(
         setup,
         pod_mtu: kubelet.pod_mtu,
         is_enabled: !node.disable_self_test,
-        runtime: cri::Client::new(&runtime_socket(&kubelet)),
+        runtime: cri::Client::new(&kubelet.runtime_socket()),
         kubelet: kubelet.self_test.insert(Default::default()).clone(),
         proxy: proxy_links.health.clone(),
         service: proxy_links.test_service.clone(),

@@ -2,7 +2,7 @@
 //! to an unassigned address never leaves the node. CNI plugins assign pod addresses; kube-proxy translates Service
 //! addresses.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 use ipnet::IpNet;
@@ -260,6 +260,40 @@ pub fn isolate() -> std::io::Result<()> {
     Ok(())
 }
 
+/// The host's primary address, as [`links::primary_address`] chooses it: IPv4 unless the host has only IPv6, and
+/// loopback if it has no address. No packet is sent.
+#[must_use]
+pub fn primary_address() -> IpAddr {
+    let chosen = links::primary_address_of_any_family().unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to list the host's addresses over netlink; using the lowest one");
+        first_local_address()
+    });
+    chosen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
+}
+
+fn first_local_address() -> Option<IpAddr> {
+    let trie = offload::fs::read_to_string("/proc/net/fib_trie").ok()?;
+    local_addresses(&trie).first().copied().map(IpAddr::V4)
+}
+
+/// The local addresses in `/proc/net/fib_trie`: a line with the address, then one that marks it as local.
+fn local_addresses(trie: &str) -> Vec<Ipv4Addr> {
+    let mut found = Vec::new();
+    let mut last: Option<Ipv4Addr> = None;
+    for line in trie.lines() {
+        if let Some(address) = line.trim().strip_prefix("|-- ") {
+            last = address.parse().ok();
+        } else if line.trim() == "/32 host LOCAL"
+            && let Some(address) = last
+            && !address.is_loopback()
+            && !found.contains(&address)
+        {
+            found.push(address);
+        }
+    }
+    found
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -274,5 +308,11 @@ mod tests {
         assert_eq!(found[1].received, LinkCounters { bytes: 2000, packets: 20, errors: 3, dropped: 4 });
         assert_eq!(found[1].sent, LinkCounters { bytes: 5000, packets: 50, errors: 6, dropped: 7 });
         assert!(!link_stats(None).expect("our own").is_empty());
+    }
+
+    #[test]
+    fn own_addresses_are_found_in_the_trie() {
+        let trie = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.2.0\n        /24 link UNICAST\n     |-- 10.0.2.15\n        /32 host LOCAL\n     |-- 127.0.0.1\n        /32 host LOCAL\n";
+        assert_eq!(local_addresses(trie), [Ipv4Addr::new(10, 0, 2, 15)]);
     }
 }

@@ -199,40 +199,6 @@ pub fn can_switch_user() -> bool {
     maps_all_users && NEEDED_CAPABILITIES.into_iter().all(has_capability)
 }
 
-/// The host's primary address, as [`crate::links::primary_address`] chooses it: IPv4 unless the host has only IPv6, and
-/// loopback if it has no address. No packet is sent.
-#[must_use]
-pub fn primary_address() -> IpAddr {
-    let chosen = crate::links::primary_address_of_any_family().unwrap_or_else(|error| {
-        tracing::warn!(%error, "failed to list the host's addresses over netlink; using the lowest one");
-        first_local_address()
-    });
-    chosen.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST))
-}
-
-fn first_local_address() -> Option<IpAddr> {
-    let trie = offload::fs::read_to_string("/proc/net/fib_trie").ok()?;
-    local_addresses(&trie).first().copied().map(IpAddr::V4)
-}
-
-/// The local addresses in `/proc/net/fib_trie`: a line with the address, then one that marks it as local.
-fn local_addresses(trie: &str) -> Vec<Ipv4Addr> {
-    let mut found = Vec::new();
-    let mut last: Option<Ipv4Addr> = None;
-    for line in trie.lines() {
-        if let Some(address) = line.trim().strip_prefix("|-- ") {
-            last = address.parse().ok();
-        } else if line.trim() == "/32 host LOCAL"
-            && let Some(address) = last
-            && !address.is_loopback()
-            && !found.contains(&address)
-        {
-            found.push(address);
-        }
-    }
-    found
-}
-
 /// Kubernetes' name for an architecture that the kernel calls `machine`.
 pub fn architecture(machine: &str) -> &str {
     match machine {
@@ -273,11 +239,5 @@ mod tests {
         let text = "MemTotal:       24684912 kB\nMemFree:        1 kB\nMemAvailable:   2048 kB\n";
         assert_eq!(meminfo(text, "MemAvailable"), Some(2048 * 1024));
         assert_eq!(meminfo(text, "SwapTotal"), None);
-    }
-
-    #[test]
-    fn own_addresses_are_found_in_the_trie() {
-        let trie = "Local:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.2.0\n        /24 link UNICAST\n     |-- 10.0.2.15\n        /32 host LOCAL\n     |-- 127.0.0.1\n        /32 host LOCAL\n";
-        assert_eq!(local_addresses(trie), [Ipv4Addr::new(10, 0, 2, 15)]);
     }
 }

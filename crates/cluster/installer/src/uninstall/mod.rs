@@ -22,8 +22,8 @@ use host::logind::LogindPaths;
 use host::nft::TableName;
 use ipnet::IpNet;
 use kubelet::containerd::Layout;
-use kubelet::log_links::{self, POD_LOGS};
 use kubelet::managed_runtime::ManagedRuntime;
+use kubelet::paths::{POD_LOGS, links_beside};
 use kubelet::podspec::PodCgroupNames;
 use kubelet::standard_paths;
 use offload::PathExt;
@@ -346,7 +346,7 @@ fn remove_pod_logs(uid: &str) -> Result<()> {
         }
     }
 
-    log_links::remove_dead_links(&log_links::links_beside(directory))
+    kubelet::files::remove_dead_links(&links_beside(directory))
         .context("cannot remove container log symlinks")
 }
 

@@ -10,21 +10,8 @@ use clap::Command;
 use field_support::flags::Program;
 use field_support::flags::table::FlagClass;
 
+use super::names::{component_of, find_flag, split_argument};
 use super::{file_flags, flag_of, format_argument};
-
-/// The name of the program that a flag such as `kubelet-arg` passes its values to.
-pub(super) fn component_of(flag: &str) -> Option<&str> {
-    match flag.strip_suffix("-arg")? {
-        "kube-cloud-controller-manager" => Some("cloud-controller-manager"),
-        name => Some(name),
-    }
-}
-
-/// The name and value of `NAME=VALUE`, in any spelling that upstream takes.
-pub(super) fn split_argument(argument: &str) -> Option<(String, &str)> {
-    let (name, value) = argument.split_once('=')?;
-    Some((name.trim_start_matches('-').replace('_', "-"), value))
-}
 
 /// The changes to a command line.
 #[derive(Debug, Default)]
@@ -100,7 +87,7 @@ fn own_flag_of(program: &Program, name: &str) -> Option<&'static str> {
 }
 
 fn validate(command: &Command, name: &str, value: &str) -> anyhow::Result<String> {
-    let Some(flag) = file_flags::find_flag(command, name) else {
+    let Some(flag) = find_flag(command, name) else {
         anyhow::bail!("`skiff {}` has no flag --{name}", command.get_name());
     };
     let value = SettingValue { text: value.to_owned(), line: 0, boolean: None };

@@ -8,6 +8,7 @@ use api_machinery::decode::yaml::{Setting, SettingValue};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, ArgAction, Command};
 
+use super::names::{find_flag, location};
 use super::repetition::{is_joined, replaceable_name, split_entries};
 use crate::config_file::ConfigFile;
 
@@ -24,15 +25,6 @@ pub(super) struct FileValue {
     pub text: String,
     pub location: String,
     file_index: usize,
-}
-
-/// The flag with this name, alias or letter.
-pub(super) fn find_flag<'a>(command: &'a Command, name: &str) -> Option<&'a Arg> {
-    command.get_arguments().find(|flag| {
-        flag.get_long() == Some(name)
-            || flag.get_all_aliases().is_some_and(|aliases| aliases.contains(&name))
-            || flag.get_short().is_some_and(|letter| name.chars().eq([letter]))
-    })
 }
 
 /// The values of each flag by its long name, after all files. `skip` gets each key that is not a
@@ -128,15 +120,6 @@ pub(super) fn without_repeated_entries(flag: &Arg, values: &[FileValue], typed: 
     }
     entries.reverse();
     entries
-}
-
-/// After a slip such as `{token:VALUE}`, the key includes the value, which may be a secret.
-pub(super) fn location(file: &ConfigFile, line: usize, key: &str) -> String {
-    let (shown, ellipsis) = match key.split_once([':', '=', ' ']) {
-        Some((name, _)) => (name, "…"),
-        None => (key, ""),
-    };
-    format!("{}: line {line}: {}{ellipsis}", file.path.display(), shown.escape_debug())
 }
 
 /// The flag that a key of a file sets, and its long name.

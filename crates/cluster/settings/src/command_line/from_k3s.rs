@@ -6,6 +6,7 @@ use clap::{ArgAction, Command};
 
 use super::file_flags;
 use super::k3s::{self, K3sSettings};
+use super::names::find_flag;
 
 /// What Skiff does with a flag of k3s.
 #[derive(Debug, PartialEq, Eq)]
@@ -30,7 +31,7 @@ pub enum Translation {
 
 /// `role` is the command `server` or `agent`. A switch has the value `true` or `false`.
 pub fn translate(role: &Command, name: &str, value: &str) -> Translation {
-    let Some(flag) = file_flags::find_flag(role, name) else { return translate_foreign(name, value) };
+    let Some(flag) = find_flag(role, name) else { return translate_foreign(name, value) };
     let name = flag.get_long().unwrap_or(name);
 
     let value = SettingValue { text: value.to_owned(), line: 0, boolean: parse_bool(value) };

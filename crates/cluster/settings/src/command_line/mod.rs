@@ -7,6 +7,7 @@ mod component_args;
 mod file_flags;
 pub mod from_k3s;
 mod k3s;
+mod names;
 mod paths;
 pub mod reinstall;
 mod repetition;
@@ -29,6 +30,7 @@ use small_code::CollectBTree;
 
 use self::component_args::Translation;
 use self::k3s::K3sSettings;
+use self::names::find_flag;
 use self::paths::Resolver;
 use self::unknown_keys::Verdict;
 use crate::config_file::{self, ConfigFile, DEFAULT_FILE};
@@ -325,7 +327,7 @@ impl CommandLine {
         self.problems.extend(evaluation.problems.iter().map(ToString::to_string));
 
         for (name, value) in evaluation.flags {
-            let Some(flag) = file_flags::find_flag(command, &name) else {
+            let Some(flag) = find_flag(command, &name) else {
                 self.problems.push(format!("`skiff {}` has no flag --{name}", command.get_name()));
                 continue;
             };
@@ -436,9 +438,9 @@ impl CommandLine {
         paths: Resolver<'_>,
     ) {
         let occurrences = component_args::find_occurrences(command, &self.flags());
-        let typed: Vec<&Arg> = given.keys().filter_map(|name| file_flags::find_flag(command, name)).collect();
+        let typed: Vec<&Arg> = given.keys().filter_map(|name| find_flag(command, name)).collect();
         for (name, mut values) in merged {
-            let Some(flag) = file_flags::find_flag(command, &name) else { continue };
+            let Some(flag) = find_flag(command, &name) else { continue };
             if repetition::is_joined(flag) {
                 let later = occurrences.iter().filter(|occurrence| occurrence.name == name);
                 let later = Vec::from_iter(later.map(|occurrence| occurrence.value.as_str()));
@@ -481,7 +483,7 @@ impl CommandLine {
 
             let values: Vec<&str> = setting.values.iter().map(|value| value.text.as_str()).collect();
             let value = values.join(",");
-            if !value.is_empty() && file_flags::find_flag(command, key).is_some() {
+            if !value.is_empty() && find_flag(command, key).is_some() {
                 self.from_files.push(format_argument(key, Some(value.as_ref())));
             }
         }
@@ -524,7 +526,7 @@ fn find_subcommand(program: &Command, words: &[OsString]) -> Option<(usize, Comm
 fn flag_of<'a>(command: &'a Command, word: &OsStr) -> Option<(&'a Arg, Option<usize>)> {
     let (name, value) = split_at_equals(word);
     if let Some(long) = name.as_bytes().strip_prefix(b"--") {
-        let flag = file_flags::find_flag(command, str::from_utf8(long).ok()?)?;
+        let flag = find_flag(command, str::from_utf8(long).ok()?)?;
         let value_start = if value.is_some() { Some(name.len() + 1) } else { None };
         return Some((flag, value_start));
     }

@@ -7,7 +7,7 @@ use clap::builder::ValueParser;
 use clap::{Arg, Command, ValueHint};
 
 use super::component_args::{component_of, split_argument};
-use super::file_flags::find_flag;
+use super::names::find_flag;
 
 /// The endings of etcd's flags that name a file or directory. Those of the other components are known by their types.
 const ETCD_PATH_ENDINGS: [&str; 3] = ["-dir", "-file", "-path"];

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 
 use clap::{Arg, Command};
 
-use super::file_flags::find_flag;
+use super::names::find_flag;
 use super::repetition::{is_joined, replaceable_name, split_entries};
 use super::{Origin, are_exclusive, find_subcommand, flag_of, k3s, k3s_flag_of, split_at_equals};
 

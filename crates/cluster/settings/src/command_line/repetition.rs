@@ -6,9 +6,8 @@ use std::collections::BTreeMap;
 use api_machinery::decode::yaml::Setting;
 use clap::{Arg, ArgAction, Command};
 
-use super::component_args::{component_of, split_argument};
-use super::file_flags::{find_flag, location};
 use super::k3s;
+use super::names::{component_of, find_flag, location, split_argument};
 use crate::config_file::ConfigFile;
 
 /// Flags whose entries form one value, such as an address of each IP family, or the members of one etcd.

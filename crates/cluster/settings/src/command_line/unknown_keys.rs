@@ -5,7 +5,7 @@ use clap::Command;
 use field_support::spelling;
 
 use super::component_args::component_of;
-use super::file_flags::find_flag;
+use super::names::find_flag;
 use super::{ROLES, k3s};
 use crate::packaged::COMPONENTS;
 

@@ -16,7 +16,7 @@ use pod_rules::volume_record::Record;
 use pod_rules::volumes::annotation;
 
 use super::cluster_snapshots::ClusterSnapshots;
-use super::placement::Destinations;
+use super::destinations::Destinations;
 use super::plan::View;
 use super::{BackupSettings, Config};
 use crate::repository::Repositories;

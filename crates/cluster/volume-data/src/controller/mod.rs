@@ -7,6 +7,7 @@ mod backup;
 mod cluster_snapshots;
 mod companions;
 mod deleted_reports;
+mod destinations;
 mod environment;
 mod forecast;
 mod job;

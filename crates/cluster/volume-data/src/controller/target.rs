@@ -18,10 +18,11 @@ use pod_rules::volume_usage::used_bytes;
 use pod_rules::{taints, volumes};
 use small_code::StableSort as _;
 
+use super::destinations::Reservation;
 use super::environment::Environment;
 use super::forecast::{Departure, Forecast, unless_forced};
 use super::job::{Job, Objects};
-use super::placement::{Placement, Refusal, Reservation};
+use super::placement::{Placement, Refusal};
 use super::pods::is_cordoned;
 use super::session::Session;
 use super::state::{NO_NODE, is_held, set_place};

@@ -1,25 +1,6 @@
-//! Settings about the host and the kubelet's own process. By default the kubelet checks and changes nothing.
+//! What of the machine is left to pods: swap, and reservations for the system.
 
 use std::collections::BTreeSet;
-
-/// What the kubelet requires of the host, and does to it, when it starts.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct HostSettings {
-    /// `protectKernelDefaults`: fail unless the kernel parameters have upstream's values.
-    pub protect_kernel_defaults: bool,
-    /// `failSwapOn`
-    pub fail_swap_on: bool,
-    /// `failCgroupV1`
-    pub fail_cgroup_v1: bool,
-    /// `makeIPTablesUtilChains`
-    pub iptables_util_chains: bool,
-    /// `oomScoreAdj`
-    pub oom_score_adj: Option<i32>,
-    /// `maxOpenFiles`
-    pub max_open_files: Option<u64>,
-    /// `kubeletCgroups`: the cgroup that the process moves to.
-    pub kubelet_cgroup: Option<String>,
-}
 
 /// `memorySwap.swapBehavior`
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]

@@ -1,11 +1,11 @@
 //! The kubelet's configuration.
 
 pub mod cpu_manager;
+pub(crate) mod credential_providers;
 mod endpoints;
 pub mod eviction;
 pub mod image_gc;
 mod machine;
-mod runtime;
 pub mod shutdown;
 mod timing;
 pub mod topology_manager;
@@ -23,17 +23,20 @@ use self::cpu_manager::CpuManagerSettings;
 use self::eviction::EvictionSettings;
 use self::image_gc::ImageSettings;
 use self::topology_manager::TopologySettings;
-use crate::credentials::Provider;
+use crate::managed_runtime::config::RuntimeConfig;
+use crate::managed_runtime::lookup::runtime_socket;
 use crate::paths::{Paths, builtin_runtime_dir_in};
 use crate::podspec::PodCgroupNames;
 
+pub use self::credential_providers::{Provider, ProviderConfiguration};
 pub use self::endpoints::{EnabledEndpoints, LocalListeners};
-pub use self::machine::{Enforcement, HostSettings, Reserved, SwapBehavior};
-pub use self::runtime::{
-    BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind,
-};
+pub use self::machine::{Enforcement, Reserved, SwapBehavior};
 pub use self::timing::Timing;
 pub use crate::cpu_set::CpuSet;
+pub use crate::host_settings::HostSettings;
+pub use crate::managed_runtime::settings::{
+    BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind,
+};
 
 /// TLS settings of the kubelet's server.
 #[derive(Clone)]
@@ -328,6 +331,30 @@ impl Config {
             pod_logs_dir: self.pod_logs_dir.clone(),
             storage_dir: self.storage_dir.clone(),
         }
+    }
+
+    /// The part of this configuration that concerns the container runtime.
+    pub fn runtime_config(&self) -> RuntimeConfig {
+        let pod_cgroup = |driver| PodCgroupNames::new(&self.cgroup_root, driver).kubepods();
+        RuntimeConfig {
+            data_dir: self.data_dir.clone(),
+            configured_data_dir: self.configured_data_dir.clone(),
+            runtime_endpoint: self.runtime_endpoint.clone(),
+            runtime_kind: self.runtime_kind,
+            builtin: self.builtin.clone(),
+            managed: self.managed.clone(),
+            containerd_additions: self.containerd_additions.clone(),
+            cni_plugins: self.cni_plugins.clone(),
+            external_cni: self.external_cni,
+            standard_paths: self.standard_paths,
+            cgroup_driver: self.cgroup_driver,
+            pod_cgroups: [Driver::Cgroupfs, Driver::Systemd].map(pod_cgroup).into(),
+        }
+    }
+
+    /// The CRI socket.
+    pub fn runtime_socket(&self) -> PathBuf {
+        runtime_socket(&self.runtime_config())
     }
 
     /// The names of pod cgroups under the configured cgroup driver.

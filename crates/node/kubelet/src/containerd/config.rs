@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use api_client::options::{LogFormat, log_format};
 use host::cgroup::Driver;
 
-use crate::config::ManagedSettings;
 use crate::containerd_config::quote;
+use crate::managed_runtime::settings::ManagedSettings;
 use crate::paths::cni_config_dir_in;
 use crate::runtime_daemon::{RuntimeDaemon, socket_path};
 

@@ -2,6 +2,7 @@
 //! every Skiff process and is adopted by the next one. The system's own containerd is never touched.
 
 mod config;
+pub mod ctr;
 mod downgrade;
 mod leaks;
 mod networks;
@@ -17,10 +18,10 @@ use offload::PathExt;
 pub use config::{HostCapabilities, Layout};
 pub(crate) use networks::SandboxNetworks;
 
+use self::ctr::ctr_import;
 use crate::archive::{PAUSE_IMAGE, pause_image};
-use crate::config::ManagedSettings;
 use crate::containerd_config::ContainerdAdditions;
-use crate::image_archives::{ImageLoader, ctr_import};
+use crate::managed_runtime::settings::ManagedSettings;
 use crate::runtime_daemon::{DaemonError, environment, write_private};
 
 /// Skiff's own containerd.
@@ -186,11 +187,9 @@ impl Containerd {
         SandboxNetworks::read(&self.layout).map_err(DaemonError::file(&self.layout.directory))
     }
 
-    pub(crate) fn image_loader(&self) -> ImageLoader {
-        ImageLoader::Ctr {
-            socket: self.layout.socket.clone(),
-            snapshotter: Some(self.facts.snapshotter.to_owned()),
-        }
+    /// The snapshotter that its CRI plugin uses.
+    pub fn snapshotter(&self) -> &'static str {
+        self.facts.snapshotter
     }
 
     /// Imports the sandbox image if it is missing.

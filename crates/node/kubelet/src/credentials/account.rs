@@ -8,8 +8,8 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
-use super::configuration::TokenAttributes;
 use crate::api::{RequestError, with_request_timeout};
+use crate::config::credential_providers::TokenAttributes;
 use crate::pod::{namespace, spec};
 use crate::tokens::{TokenManager, TokenSpec};
 

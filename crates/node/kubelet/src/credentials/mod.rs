@@ -1,18 +1,15 @@
 //! Registry credentials, from image pull secrets, the node's Docker configuration and credential provider plugins.
 
 mod account;
-mod configuration;
 mod docker_config;
 mod keyring;
 mod provider;
 
 use cri::messages::AuthConfig;
 
-pub use configuration::ProviderConfiguration;
 pub(crate) use docker_config::{NodeDockerConfig, credentials_in_secret};
 pub(crate) use keyring::repository_of;
 pub(crate) use provider::CredentialProviders;
-pub use provider::Provider;
 
 #[derive(Debug, Clone)]
 pub(crate) struct Credentials {

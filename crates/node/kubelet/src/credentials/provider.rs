@@ -22,43 +22,13 @@ use sha2::{Digest, Sha256};
 use small_code::CollectBTree;
 
 use super::account::{Account, fetch_service_account};
-use super::configuration::{ProviderConfiguration, validate};
 use super::{Credentials, keyring};
+use crate::config::Provider;
 use crate::tokens::TokenManager;
 
 const EXEC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A credential provider plugin.
-#[derive(Clone, Debug)]
-pub struct Provider {
-    program: PathBuf,
-    config: ProviderConfiguration,
-}
-
 impl Provider {
-    /// The configured plugins, whose executables are in `directory`.
-    pub fn load_all(list: &[ProviderConfiguration], directory: &Path) -> anyhow::Result<Vec<Provider>> {
-        let errors = validate(list).into_vec();
-        if !errors.is_empty() {
-            bail!(aggregate(&errors));
-        }
-
-        let mut providers = Vec::new();
-        for (index, config) in list.iter().enumerate() {
-            let program = directory.join(&config.name);
-            let is_executable = offload::fs::metadata(&program)
-                .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
-            if !is_executable {
-                bail!(
-                    "providers[{index}].name: plugin binary executable {} did not exist",
-                    program.display()
-                );
-            }
-            providers.push(Provider { program, config: config.clone() });
-        }
-        Ok(providers)
-    }
-
     fn matches_repository(&self, repository: &str) -> bool {
         self.config.match_images.iter().any(|pattern| keyring::pattern_matches(pattern, repository))
     }
@@ -305,7 +275,7 @@ mod tests {
 
     use super::super::testing::{context, make_account, pod};
     use super::*;
-    use crate::credentials::configuration::VERSIONS;
+    use crate::config::credential_providers::VERSIONS;
     use crate::fake_api::FakeApi;
 
     /// A fake plugin that returns a set response and records its requests.

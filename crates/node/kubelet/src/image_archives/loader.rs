@@ -6,6 +6,8 @@ use anyhow::{Result, bail};
 use host::process::Command;
 
 use crate::config::RuntimeKind;
+use crate::containerd::ctr::ctr_import;
+use crate::managed_runtime::ManagedRuntime;
 use crate::runtime::{Runtime, snapshotter};
 
 /// How archives reach a runtime's image store.
@@ -32,6 +34,17 @@ impl ImageLoader {
         Self::of(runtime_name, socket, filesystems.and_then(snapshotter))
     }
 
+    /// The loader for a runtime that Skiff runs.
+    pub fn of_managed(runtime: &ManagedRuntime) -> Self {
+        let socket = runtime.daemon().socket;
+        match runtime {
+            ManagedRuntime::Builtin(_) => Self::Builtin { socket },
+            ManagedRuntime::Containerd(containerd) => {
+                Self::Ctr { socket, snapshotter: Some(containerd.snapshotter().to_owned()) }
+            }
+        }
+    }
+
     fn of(runtime_name: &str, socket: &Path, snapshotter: Option<String>) -> Self {
         match runtime_name {
             "containerd" => Self::Ctr { socket: socket.to_owned(), snapshotter },
@@ -56,16 +69,6 @@ impl ImageLoader {
             }
         }
     }
-}
-
-/// `ctr images import`, from `file` or else from standard input.
-pub(crate) fn ctr_import(socket: &Path, snapshotter: Option<&str>, file: Option<&Path>) -> Command {
-    let mut command = Command::new("ctr").args(["--address".as_ref(), socket.as_os_str()]);
-    command = command.args(["--namespace", "k8s.io", "images", "import"]);
-    if let Some(snapshotter) = snapshotter {
-        command = command.args(["--snapshotter", snapshotter]);
-    }
-    command.args([file.unwrap_or(Path::new("-")).as_os_str()])
 }
 
 /// The image names in the output of `docker load` or `podman load`.

@@ -30,7 +30,7 @@ use crate::files;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 pub(crate) use self::contents::ArchivedImages;
-pub(crate) use self::loader::{ImageLoader, ctr_import};
+pub(crate) use self::loader::ImageLoader;
 pub(crate) use self::names::read_image_names;
 
 /// The record of imported archives, in the runtime's directory.

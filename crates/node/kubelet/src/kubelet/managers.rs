@@ -24,13 +24,14 @@ use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
 use crate::keyed_lock::KeyedLock;
 use crate::last_day::LastDay;
-use crate::local_path::{DeletedVolumes, Limits, PodPauser};
+use crate::local_path::{DeletedVolumes, Limits};
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
 use crate::object_cache::ObjectCache;
 use crate::pod_bridge::CutOffSandboxes;
 use crate::pod_certificates::PodCertificateManager;
 use crate::pod_evidence::PodEvidence;
+use crate::pod_pauses::PodPauser;
 use crate::pod_setup::PodSetup;
 use crate::pod_workers::WorkerDeps;
 use crate::podspec::PodCgroupNames;
@@ -39,7 +40,6 @@ use crate::probes::{ProbeCounts, ProbeManager};
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
 use crate::runtime_manager::{EnvResolver, RuntimeManager, UserNamespaceCounts};
-use crate::standard_paths::cni::CniDirectories;
 use crate::status_manager::StatusManager;
 use crate::tokens::TokenManager;
 use crate::topology_manager::TopologyManager;
@@ -108,7 +108,13 @@ impl Kubelet {
         let port_guard = PortGuard::new(config.paths(), runtime.clone(), origin, context.tasks.clone());
 
         Self {
-            deleted_volumes: DeletedVolumes::new(context.clone(), config.paths(), events.clone(), limits),
+            deleted_volumes: DeletedVolumes::new(
+                context.clone(),
+                &config.node_name,
+                config.paths(),
+                events.recorder(),
+                limits,
+            ),
             last_day: LastDay::new(&config, context.clock.clone()),
             tracer,
             aligner: None,
@@ -227,7 +233,7 @@ impl Kubelet {
     ) -> VolumeManager {
         let Self { context, config, runtime, events, .. } = self;
         VolumeManager {
-            cni: CniDirectories::of(&self.config),
+            cni: self.config.runtime_config().cni_directories(),
             context: context.clone(),
             paths: config.paths(),
             node: node.clone(),
@@ -275,7 +281,7 @@ impl Kubelet {
         let services = Informer::start(&context.tasks, context.shutdown.clone(), api, Selection::default());
 
         RuntimeManager {
-            cni: CniDirectories::of(&self.config),
+            cni: self.config.runtime_config().cni_directories(),
             isolation: IsolationResolver {
                 runtime: runtime.clone(),
                 classes: classes.clone(),

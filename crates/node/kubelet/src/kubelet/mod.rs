@@ -25,15 +25,17 @@ use crate::cpu_manager::CpuManager;
 use crate::eviction::{self, Conditions};
 use crate::external_runtime::ExternalRuntimeManager;
 use crate::host_ports::HostPortRestorer;
+use crate::image_archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
 use crate::managed_runtime::manager::RuntimeSupervisor;
-use crate::managed_runtime::{ManagedRuntime, choice, runtime_socket};
+use crate::managed_runtime::{ManagedRuntime, choice};
 use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
 use crate::paths::{POD_RESOURCES_DIR, Paths};
 use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
+use crate::pod_cidrs::{configured_pod_cidrs, watch_pod_cidrs};
 use crate::pod_workers::{self, NodeConditions, SyncLoop};
 use crate::podspec::{ClusterFacts, NodeResources};
 use crate::runtime_daemon::DaemonError;
@@ -43,9 +45,10 @@ use crate::server::{self, BoundServer, ServerError};
 use crate::stats::Stats;
 use crate::topology_manager::load_aligner;
 use crate::volume_sessions::SessionHandler;
-use crate::worker_registry::WorkerRegistry;
+use crate::worker_registry::{Signal, WorkerRegistry};
 use crate::{
-    devices, host_setup, local_path, log_rotation, network, node_shutdown, pod_resources, standard_paths,
+    devices, host_limits, host_settings, local_path, log_rotation, node_shutdown, pod_resources,
+    standard_paths, util_chains,
 };
 
 pub(crate) use self::managers::Kubelet;
@@ -82,8 +85,15 @@ impl Error {
 
 /// Fails if the host, or what runs on it, contradicts the configuration. Changes nothing.
 pub fn check_host(config: &Config) -> anyhow::Result<()> {
-    host_setup::check(config)?;
-    choice::check_change(config)
+    // Only the text is kept: it includes the cause, which a report of the error chain would repeat.
+    CpuManager::load(config).map_err(|error| anyhow::anyhow!("{error}"))?;
+
+    let needs = host_settings::CgroupNeeds {
+        limits_pids: config.pod_pids_limit.is_some(),
+        single_process_oom_kill: config.single_process_oom_kill,
+    };
+    host_settings::check(&config.host, needs)?;
+    choice::check_change(&config.runtime_config())
 }
 
 /// Runs the kubelet until `context.shutdown`. Containers keep running. Fails only during startup.
@@ -97,9 +107,9 @@ pub async fn run_with_volume_sessions(
     mut config: Config,
     session_handler: Option<Arc<dyn SessionHandler>>,
 ) -> Result<(), Error> {
-    local_path::thaw_paused_pods(&config.data_dir);
+    crate::pod_pauses::thaw_paused_pods(&config.data_dir);
     check_host(&config).map_err(Error::Host)?;
-    host_setup::configure_process(&config);
+    host_settings::configure_process(&config.host);
 
     config.resolve_data_dir().map_err(Error::file(&config.data_dir))?;
     let paths = config.paths();
@@ -112,14 +122,18 @@ pub async fn run_with_volume_sessions(
         _ => None,
     };
 
-    choice::remember(&config).await?;
+    choice::remember(&config.runtime_config()).await?;
     crate::migrations::run(&paths);
     if config.standard_paths {
-        standard_paths::install(&config);
+        standard_paths::install(
+            &config.data_dir,
+            &config.add_on_directories,
+            config.reads_own_cni_directory(),
+        );
     }
 
-    let managed = ManagedRuntime::configure(&config)?;
-    let socket = runtime_socket(&config);
+    let managed = ManagedRuntime::configure(&config.runtime_config())?;
+    let socket = config.runtime_socket();
     let shutdown = context.shutdown.clone();
     let runtime = Arc::new(cri::Client::new(&socket).with_request_timeout(config.timing.runtime_request));
     let mounts = Arc::new(LinuxMounts);
@@ -130,7 +144,7 @@ pub async fn run_with_volume_sessions(
     kubelet.session_handler = session_handler;
     kubelet.aligner = load_aligner(&kubelet.config).map_err(Error::Host)?;
     if kubelet.config.host.iptables_util_chains {
-        kubelet.spawn(host_setup::sync_iptables_chains());
+        kubelet.spawn(util_chains::sync_iptables_chains());
     }
 
     let tracer = kubelet.tracer.clone();
@@ -160,7 +174,7 @@ fn create_directories(config: &Config, paths: &Paths) -> Result<(), Error> {
 
 fn node_addresses(config: &Config) -> Vec<IpAddr> {
     match config.node_ips.as_slice() {
-        [] => vec![host::system::primary_address()],
+        [] => vec![host::network::primary_address()],
         configured => configured.to_vec(),
     }
 }
@@ -171,11 +185,10 @@ impl Kubelet {
         crate::metrics::create_series();
         let addresses = node_addresses(config);
 
-        let (pod_cidrs, pod_cidr_updates) =
-            watch::channel(network::configured_pod_cidrs(config.pod_cidr.as_deref()));
+        let (pod_cidrs, pod_cidr_updates) = watch::channel(configured_pod_cidrs(config.pod_cidr.as_deref()));
         let own_node = node::informer(context, &config.node_name);
         if config.pod_cidr.is_none() {
-            network::watch_pod_cidrs(&own_node, pod_cidrs.clone());
+            watch_pod_cidrs(&own_node, pod_cidrs.clone());
         }
         self.start_local_path_volumes(&own_node);
         self.start_bridge_repair();
@@ -190,7 +203,7 @@ impl Kubelet {
         let healthy = self.start_pleg(may_probe);
         self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
 
-        let hierarchy = crate::host_setup::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
+        let hierarchy = host_limits::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
         let memory_ceiling = node::memory_ceiling(&hierarchy, &self.groups);
         let machine = node::offered_machine(memory_ceiling).map_err(Error::file("/proc"))?;
         let sources = crate::stats::UsageSources {
@@ -347,7 +360,7 @@ impl Kubelet {
             own_node: own_node.clone(),
             node_name: node_name.clone(),
             paths: self.config.paths(),
-            events: self.events.clone(),
+            events: self.events.recorder(),
             prober: Default::default(),
             deleted: self.deleted_volumes.clone(),
         };
@@ -435,20 +448,27 @@ impl Kubelet {
             });
         }
 
+        // Beside the runtime's data, so that both are removed together.
+        let record = Some(runtime.daemon().directory.join(RECORD_FILE));
+        let (loader, images_dir) = (ImageLoader::of_managed(&runtime), self.config.paths().images_dir());
+        let (events, archived, workers) =
+            (self.events.clone(), self.archived_images.clone(), self.workers.clone());
+        let import_archives = async move {
+            ArchiveImporter::new(loader, images_dir, record, events).run(&archived, &ready, &workers).await;
+        };
+
+        let workers = self.workers.clone();
         let manager = RuntimeSupervisor {
             runtime,
             reports: self.config.process_reports.clone(),
-            events: self.events.clone(),
             paths: self.config.paths(),
-            archived: self.archived_images.clone(),
             pod_mtu: self.config.pod_mtu,
             external_cni: self.config.external_cni,
-            workers: self.workers.clone(),
+            on_network_change: Box::new(move || workers.raise_all(Signal::RuntimeRecovered)),
             pod_cidrs,
             start_attempted,
-            ready,
         };
-        self.spawn(manager.run());
+        self.spawn(manager.run(Box::pin(import_archives)));
         imported
     }
 
@@ -571,7 +591,7 @@ impl Kubelet {
                     && config.single_process_oom_kill != Some(true),
             },
             resources: NodeResources {
-                swap: host_setup::swap_limit(config, hierarchy).map_err(Error::file("/proc/swaps"))?,
+                swap: host_limits::swap_limit(config, hierarchy).map_err(Error::file("/proc/swaps"))?,
                 ..node::allocatable_resources(config, machine, disk.total)
             },
         })

@@ -141,7 +141,7 @@ fn pod_ips(inputs: &Inputs<'_>, old: &PodStatus) -> Vec<String> {
     }
 
     let current = match inputs.runtime.ready_sandbox() {
-        Some(sandbox) => crate::network::order_pod_ips(&sandbox.ips, &inputs.node.addresses),
+        Some(sandbox) => crate::pod_ips::order_pod_ips(&sandbox.ips, &inputs.node.addresses),
         None => Vec::new(),
     };
 

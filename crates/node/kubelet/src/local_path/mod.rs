@@ -6,7 +6,6 @@
 mod deleted;
 mod directories;
 mod patterns;
-mod pause;
 mod privacy;
 pub(crate) mod quota;
 mod removal;
@@ -23,6 +22,7 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, 
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
 use pod_rules::local_path::{self, DIRECTORY, TRACKED_BY};
+use pod_rules::status::has_had_containers;
 use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::watch;
@@ -32,12 +32,9 @@ pub(crate) use self::deleted::{DeletedVolumes, Limits};
 pub(crate) use self::directories::rename_durably;
 use self::patterns::PatternPath;
 pub(crate) use self::patterns::is_pattern_directory;
-pub(crate) use self::pause::PodPauser;
-pub use self::pause::{Pause, thaw_paused_pods};
 pub(crate) use self::removal::Remover;
 pub(crate) use self::usage::{EvictingDisk, EvictingDisks, UsagePublisher};
 use crate::paths::Paths;
-use crate::pod::has_had_containers;
 
 const RETRY: Backoff = Backoff::from_millis(500, 10_000);
 // For 0.5: its provisioner uses these capabilities only of a node that has them annotated with its kubelet's version.
@@ -259,7 +256,7 @@ mod tests {
     #[test]
     fn earlier_storage_directories_are_remembered() {
         let data = tempfile::tempdir().expect("a directory");
-        let usual = crate::Config::new("n", data.path()).paths();
+        let usual = Paths::under(data.path());
         for name in ["a", "b", "a"] {
             record_storage_dir(&Paths { storage_dir: Some(data.path().join(name)), ..usual.clone() })
                 .expect("recorded");

@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn no_volume_gets_a_path_that_overlaps_other_files() {
         let root = tempfile::tempdir().expect("a directory");
-        let paths = crate::Config::new("n", root.path()).paths();
+        let paths = Paths::under(root.path());
         let base = paths.storage_dir();
         let create = |name: &str, relative: &str| {
             let annotations =

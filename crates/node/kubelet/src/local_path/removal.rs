@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow, ensure};
 use api_client::controller::{self, Next};
-use api_client::events::{EventType, reference};
+use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::{Change, Informer};
 use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
@@ -21,7 +21,6 @@ use small_code::StableSort;
 
 use super::DeletedVolumes;
 use super::patterns::PatternPath;
-use crate::events::EventRecorder;
 use crate::hung_paths::PathProber;
 use crate::paths::Paths;
 
@@ -34,7 +33,7 @@ pub(crate) struct Remover {
     pub own_node: Informer<Node>,
     pub node_name: String,
     pub paths: Paths,
-    pub events: EventRecorder,
+    pub events: Recorder,
     pub prober: PathProber,
     pub deleted: Arc<DeletedVolumes>,
 }
@@ -79,7 +78,7 @@ impl Remover {
 
         if let Err(error) = self.remove_directory(&volume).await {
             let note = format!("Failed to remove the directory on node {}: {error}", self.node_name);
-            self.events.object_event(&reference(&volume), EventType::Warning, "VolumeFailedDelete", &note);
+            self.events.event(&reference(&volume), EventType::Warning, "VolumeFailedDelete", &note);
             return Err(error);
         }
 

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use api_machinery::shell::ShellCommand;
-use host::cgroup::{Driver, Hierarchy};
+use host::cgroup::Hierarchy;
 use host::damage::{self, FileError, Format};
 use host::mount::{LinuxMounts, Mounts as _};
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
 
-use super::{daemon_of, is_pod_process, runtime_socket};
+use super::config::RuntimeConfig;
+use super::lookup::{daemon_of, is_pod_process, runtime_socket};
+use super::settings::RuntimeKind;
 use crate::builtin_runtime::POD_STATE_DIRS;
-use crate::config::{Config, RuntimeKind};
 use crate::containerd::Layout;
 use crate::containerd_config::ContainerdAdditions;
 use crate::paths::agent_dir_in;
-use crate::podspec::PodCgroupNames;
 use crate::runtime_daemon::{DaemonError, write_private};
 
 const FILE: &str = "agent/container-runtime.json";
@@ -98,7 +98,7 @@ fn remembered_choice(data_dir: &Path) -> Result<Option<RuntimeChoice>, DaemonErr
 }
 
 /// The runtime of a node without `--container-runtime`.
-pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonError> {
+pub(crate) fn default_runtime(config: &RuntimeConfig) -> Result<RuntimeKind, DaemonError> {
     Ok(match remembered_choice(&config.data_dir)?.and_then(|choice| choice.runtime) {
         Some(remembered) => remembered,
         // No other runtime could apply them.
@@ -108,7 +108,7 @@ pub(crate) fn default_runtime(config: &Config) -> Result<RuntimeKind, DaemonErro
 }
 
 /// Refuses to leave a runtime whose pods still run: each of them would run twice, on the same volumes.
-pub fn check_change(config: &Config) -> anyhow::Result<()> {
+pub fn check_change(config: &RuntimeConfig) -> anyhow::Result<()> {
     let data_dir = std::path::absolute(&config.configured_data_dir)?;
     let Some(previous) = remembered_choice(&data_dir)? else { return Ok(()) };
     let Some(socket) = previous.socket(&data_dir) else { return Ok(()) };
@@ -146,14 +146,13 @@ fn check_runtime_is_idle(kind: RuntimeKind, data_dir: &Path) -> anyhow::Result<(
 }
 
 /// Whatever runs in the pods' cgroup is that runtime's, which may have had either cgroup driver.
-fn check_external_runtime_is_idle(config: &Config, socket: &Path) -> anyhow::Result<()> {
+fn check_external_runtime_is_idle(config: &RuntimeConfig, socket: &Path) -> anyhow::Result<()> {
     let endpoint = format!("unix://{}", socket.display());
     let unknown = || format!("cannot tell whether the runtime at {endpoint} has containers");
     let hierarchy = Hierarchy::detect().with_context(unknown)?;
 
-    for driver in [Driver::Cgroupfs, Driver::Systemd] {
-        let pods = PodCgroupNames::new(&config.cgroup_root, driver).kubepods();
-        if hierarchy.has_processes(&pods).with_context(unknown)? {
+    for pods in &config.pod_cgroups {
+        if hierarchy.has_processes(pods).with_context(unknown)? {
             bail!(
                 "cannot change the container runtime while the one at {endpoint} has containers. Stop Skiff, run `{} rmp --all --force` \
                  and start again, or keep that --container-runtime-endpoint",
@@ -181,7 +180,7 @@ fn has_running_pods(kind: RuntimeKind, data_dir: &Path) -> io::Result<bool> {
 }
 
 /// Records the runtime of a starting kubelet, and retires the one that it replaces. [`check_change`] must have passed.
-pub(crate) async fn remember(config: &Config) -> Result<(), DaemonError> {
+pub(crate) async fn remember(config: &RuntimeConfig) -> Result<(), DaemonError> {
     let data_dir = &config.configured_data_dir;
     let recorded = damage::or_set_aside(read_record(data_dir), &agent_dir_in(data_dir))?;
     let previous = RuntimeChoice::complete(recorded.clone(), data_dir);
@@ -232,7 +231,7 @@ mod tests {
         let data = tempfile::tempdir().expect("a directory");
         let drop_ins = data.path().join("agent/etc/containerd/config.toml.d");
         std::fs::create_dir_all(&drop_ins).expect("a directory");
-        let config = Config::new("node-1", data.path());
+        let config = RuntimeConfig::under(data.path());
         assert_eq!(default_runtime(&config).expect("no drop-in"), RuntimeKind::Builtin);
 
         std::fs::write(drop_ins.join("a.toml"), "oom_score = 1\n").expect("a file");
@@ -242,7 +241,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_stays_on_its_runtime() {
         let data = tempfile::tempdir().expect("a directory");
-        let mut config = Config::new("node-1", data.path());
+        let mut config = RuntimeConfig::under(data.path());
         assert_eq!(default_runtime(&config).expect("a new node"), RuntimeKind::Builtin);
         std::fs::create_dir_all(Layout::under(data.path()).directory).expect("a directory");
         assert_eq!(default_runtime(&config).expect("an upgraded node"), RuntimeKind::Containerd);

@@ -1,8 +1,8 @@
-//! Runs the node's container runtime: writes its CNI configuration, starts and restarts it, and imports the sandbox image and
-//! the archives in the images directory.
+//! Runs the node's container runtime: writes its CNI configuration, starts and restarts it, and gives it the sandbox image.
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use host::process::LinuxRunner;
 use supervisor::{Reports, State, Supervisor};
 use tokio::sync::watch;
@@ -11,35 +11,35 @@ use transport::retry::Backoff;
 
 use super::ManagedRuntime;
 use crate::containerd::Containerd;
-use crate::events::EventRecorder;
-use crate::image_archives::{ArchiveImporter, ArchivedImages, ImageLoader, RECORD_FILE};
 use crate::network;
 use crate::paths::{Paths, cni_config_dir_in};
-use crate::worker_registry::{Signal, WorkerRegistry};
 
 const RETRY: Backoff = Backoff::from_millis(100, 10_000);
 const CNI_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Keeps a runtime running.
 pub(crate) struct RuntimeSupervisor {
+    /// The runtime.
     pub runtime: ManagedRuntime,
+    /// Is told if it keeps failing.
     pub reports: Reports,
-    pub events: EventRecorder,
+    /// The node's files.
     pub paths: Paths,
-    pub archived: ArchivedImages,
+    /// The MTU of pod interfaces; by default the kernel's.
     pub pod_mtu: Option<u32>,
     /// Another pod network writes the CNI configuration.
     pub external_cni: bool,
-    pub workers: WorkerRegistry,
+    /// Called when the CNI configuration has been written again, so that sandboxes may start now.
+    pub on_network_change: Box<dyn Fn() + Send + Sync>,
     /// The node's pod CIDRs; empty until they are known.
     pub pod_cidrs: watch::Receiver<Vec<String>>,
     /// Set when the first attempt to adopt or start the daemon has ended, even if it failed.
     pub start_attempted: watch::Sender<bool>,
-    /// Set when the first imports are done and pods can run.
-    pub ready: watch::Sender<bool>,
 }
 
 impl RuntimeSupervisor {
-    pub async fn run(self) {
+    /// Never returns. `once_ready` starts when the runtime first responds and has the sandbox image.
+    pub async fn run(self, once_ready: BoxFuture<'_, ()>) {
         self.write_cni_config();
 
         let process = self.runtime.process();
@@ -49,10 +49,14 @@ impl RuntimeSupervisor {
             let error = supervisor.keep_running().await;
             tracing::error!(error = format!("{error:#}"), "no longer restarting the container runtime");
         };
-        tokio::join!(supervise, self.serve_once_running(state.clone()), self.sync_cni_config(state));
+        tokio::join!(
+            supervise,
+            self.serve_once_running(state.clone(), once_ready),
+            self.sync_cni_config(state)
+        );
     }
 
-    async fn serve_once_running(&self, mut state: watch::Receiver<State>) {
+    async fn serve_once_running(&self, mut state: watch::Receiver<State>, once_ready: BoxFuture<'_, ()>) {
         if state.wait_for(|state| *state != State::Starting).await.is_ok() {
             self.start_attempted.send_replace(true);
         }
@@ -65,23 +69,13 @@ impl RuntimeSupervisor {
                 containerd.clean_up_leaks().await;
             }
         };
-        tokio::join!(clean_up_leaks, self.import_images());
-    }
-
-    async fn import_images(&self) {
-        let daemon = self.runtime.daemon();
-        let loader = match &self.runtime {
-            ManagedRuntime::Builtin(_) => ImageLoader::Builtin { socket: daemon.socket },
-            ManagedRuntime::Containerd(containerd) => {
+        let serve = async {
+            if let ManagedRuntime::Containerd(containerd) = &self.runtime {
                 Self::import_pause_image_with_retries(containerd).await;
-                containerd.image_loader()
             }
+            once_ready.await;
         };
-
-        // Beside the runtime's data, so that both are removed together.
-        let record = Some(daemon.directory.join(RECORD_FILE));
-        let archives = ArchiveImporter::new(loader, self.paths.images_dir(), record, self.events.clone());
-        archives.run(&self.archived, &self.ready, &self.workers).await;
+        tokio::join!(clean_up_leaks, serve);
     }
 
     /// Keeps the CNI configuration up to date, and writes it again if it is deleted.
@@ -95,7 +89,7 @@ impl RuntimeSupervisor {
                     self.restore_cni_config(state);
                 }
             }
-            self.workers.raise_all(Signal::RuntimeRecovered);
+            (self.on_network_change)();
         }
     }
 

@@ -1,21 +1,23 @@
 //! The container runtime that Skiff runs on a node, whichever of the two it is.
 
 pub mod choice;
+pub mod config;
+pub mod lookup;
 pub(crate) mod manager;
 pub mod process;
+pub mod settings;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use host::cgroup::Driver;
-use host::process::Identity;
 use offload::PathExt;
 
-use crate::builtin_runtime::{self, BuiltinRuntime};
-use crate::config::{Config, RuntimeKind};
+use self::config::RuntimeConfig;
+use self::settings::RuntimeKind;
+use crate::builtin_runtime::BuiltinRuntime;
 use crate::containerd::{Containerd, Layout};
 use crate::network;
 use crate::runtime_daemon::{DaemonError, RuntimeDaemon};
-use crate::standard_paths::cni::{self, CniDirectories};
 
 /// A configured runtime, which may not be running.
 #[derive(Debug, Clone)]
@@ -26,45 +28,11 @@ pub enum ManagedRuntime {
     Containerd(Containerd),
 }
 
-/// The daemon of a runtime under a data directory.
-pub fn daemon_of(kind: RuntimeKind, data_dir: &Path) -> RuntimeDaemon {
-    match kind {
-        RuntimeKind::Builtin => builtin_runtime::daemon_under(data_dir),
-        RuntimeKind::Containerd => Layout::under(data_dir).daemon(),
-    }
-}
-
-/// The CRI socket that a kubelet uses.
-pub fn runtime_socket(config: &Config) -> PathBuf {
-    match &config.runtime_endpoint {
-        Some(external) => external.clone(),
-        None => daemon_of(config.runtime_kind, &config.configured_data_dir).socket,
-    }
-}
-
-/// Whether this is a process that a runtime keeps for a pod: a shim of containerd, or a monitor of the built-in runtime.
-pub fn is_pod_process(kind: RuntimeKind, data_dir: &Path, process: &Identity) -> bool {
-    let daemon = daemon_of(kind, data_dir);
-    let arguments = process.arguments();
-    let Some(program) = arguments.first() else { return false };
-
-    match kind {
-        RuntimeKind::Builtin => {
-            let resolved = daemon.directory.real_path().ok();
-            resolved.iter().chain([&daemon.directory]).any(|root| Path::new(program).starts_with(root))
-        }
-        RuntimeKind::Containerd => {
-            program.contains("containerd-shim")
-                && arguments.iter().any(|argument| Path::new(argument) == daemon.socket)
-        }
-    }
-}
-
-fn configure_containerd(config: &Config) -> Result<Containerd, DaemonError> {
-    let plugins = match cni::links_directory(config) {
+fn configure_containerd(config: &RuntimeConfig) -> Result<Containerd, DaemonError> {
+    let plugins = match config.cni_links_directory() {
         Some(links) => {
             // Stopping a pod needs the plugins too.
-            CniDirectories::of(config).update_links().map_err(DaemonError::file(&links))?;
+            config.cni_directories().update_links().map_err(DaemonError::file(&links))?;
             links
         }
         None => config.cni_plugins.clone(),
@@ -80,7 +48,7 @@ fn configure_containerd(config: &Config) -> Result<Containerd, DaemonError> {
 
 impl ManagedRuntime {
     /// The runtime of a kubelet; `None` if it uses an external one.
-    pub(crate) fn configure(config: &Config) -> Result<Option<Self>, DaemonError> {
+    pub(crate) fn configure(config: &RuntimeConfig) -> Result<Option<Self>, DaemonError> {
         match config.managed_runtime() {
             None => Ok(None),
             Some(RuntimeKind::Builtin) => Ok(Some(Self::Builtin(BuiltinRuntime::new(config)?))),
@@ -94,7 +62,7 @@ impl ManagedRuntime {
         match choice::RuntimeChoice::read(data_dir)?.runtime {
             Some(RuntimeKind::Builtin) => Ok(BuiltinRuntime::as_last_started(data_dir)?.map(Self::Builtin)),
             Some(RuntimeKind::Containerd) if layout.config_file().is_present() => {
-                let defaults = Config::new("", data_dir);
+                let defaults = RuntimeConfig::under(data_dir);
                 let containerd =
                     Containerd::new(data_dir, defaults.managed.containerd, defaults.cni_plugins)?
                         .with_cgroup_driver(layout.cgroup_driver())

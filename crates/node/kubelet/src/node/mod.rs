@@ -38,7 +38,6 @@ use crate::eviction::Conditions;
 use crate::pleg::RuntimeHealth;
 use crate::runtime::Runtime;
 use crate::self_test_link::Verdict;
-use crate::standard_paths::cni::CniDirectories;
 
 pub(crate) use allocatable::{enforce_allocatable, memory_ceiling, offered_machine};
 pub(crate) use pid_reserve::PidReserve;
@@ -306,7 +305,7 @@ impl NodeStatusManager {
         let imported = self.imported.as_ref().is_none_or(|imported| *imported.borrow());
         let status = runtime.as_ref().ok().map(|(_, status)| status);
         // containerd stops old pods with the current CNI configuration, so its plugins cannot wait for the next new pod.
-        if let Err(error) = CniDirectories::of(&self.config).update_links() {
+        if let Err(error) = self.config.runtime_config().cni_directories().update_links() {
             tracing::warn!(%error, "failed to link the CNI plugins");
         }
         let unmet = prerequisites::unmet(&self.config, status, images, imported);

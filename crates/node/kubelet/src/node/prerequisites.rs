@@ -13,7 +13,6 @@ use crate::archive::PAUSE_IMAGE;
 use crate::config::Config;
 use crate::containerd::programs::runc_shim;
 use crate::network::STANDARD_PLUGINS_DIR;
-use crate::standard_paths::cni::links_directory;
 
 /// Why the node cannot run pods. `status` is the runtime's verbose status, and `imported` whether the first imports of
 /// Skiff's containerd are done.
@@ -66,7 +65,7 @@ fn cni_problem(config: &Config, status: &StatusResponse) -> Option<String> {
 
     let mut cni = status_info(status, "cniconfig");
     // containerd has a directory of symlinks, but users install plugins in these.
-    if links_directory(config).is_some() && cni.is_object() {
+    if config.runtime_config().cni_links_directory().is_some() && cni.is_object() {
         cni["PluginDirs"] = serde_json::json!([config.cni_plugins.to_string_lossy(), STANDARD_PLUGINS_DIR]);
     }
     missing_plugins(&cni, is_executable)

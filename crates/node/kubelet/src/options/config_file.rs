@@ -17,7 +17,7 @@ use super::values::{
 use crate::config::SwapBehavior;
 use crate::config::shutdown::{PriorityGracePeriod, ShutdownFields, ShutdownSettings};
 use crate::config::topology_manager::{Policy, Scope};
-use crate::log_links::POD_LOGS;
+use crate::paths::POD_LOGS;
 
 /// The honoured fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]

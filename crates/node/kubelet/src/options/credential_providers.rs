@@ -9,7 +9,7 @@ use offload::PathExt;
 use serde::Deserialize;
 use small_code::StableSort;
 
-use crate::credentials::{Provider, ProviderConfiguration};
+use crate::config::{Provider, ProviderConfiguration};
 
 const FLAG: &str = "--image-credential-provider-config";
 

@@ -206,7 +206,7 @@ impl KubeletFlags {
     /// The node's addresses.
     pub fn addresses(&self) -> Vec<IpAddr> {
         match self.node_ips().as_slice() {
-            [] => vec![host::system::primary_address()],
+            [] => vec![host::network::primary_address()],
             reported => reported.to_vec(),
         }
     }

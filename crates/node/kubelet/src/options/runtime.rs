@@ -36,7 +36,7 @@ impl RuntimeFlags {
     pub fn choose(&self, config: &Config) -> Result<RuntimeKind> {
         match self.container_runtime {
             Some(kind) => Ok(kind),
-            None => Ok(choice::default_runtime(config)?),
+            None => Ok(choice::default_runtime(&config.runtime_config())?),
         }
     }
 

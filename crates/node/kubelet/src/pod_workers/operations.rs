@@ -15,12 +15,13 @@ use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 
 use super::PodWorker;
+use crate::io_error::NodeIoError;
 use crate::isolation::IsolationError;
 use crate::lifecycle::resize::limits_before_restart;
 use crate::lifecycle::restart_all::{awaits_restart, starting_round};
 use crate::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
 use crate::pod::{ephemeral_containers, uid};
-use crate::pod_evidence::{NodeIoError, Step};
+use crate::pod_evidence::Step;
 use crate::podspec::pod_limits;
 use crate::runtime_manager::{
     AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer,

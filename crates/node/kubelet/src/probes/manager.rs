@@ -15,9 +15,9 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
 use crate::events::EventRecorder;
 use crate::lifecycle::{ProbeKind, ProbeResults, RuntimeContainer, RuntimePod, State, WorkerState};
-use crate::local_path::PodPauser;
 use crate::pod::{is_sidecar, spec, uid};
 use crate::pod_evidence::PodEvidence;
+use crate::pod_pauses::PodPauser;
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, Signals};
 

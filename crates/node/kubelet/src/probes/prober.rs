@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Target, run_probe};
 use crate::lifecycle::ProbeKind;
-use crate::local_path::PodPauser;
+use crate::pod_pauses::PodPauser;
 use crate::runtime::Runtime;
 
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands

@@ -29,12 +29,13 @@ use crate::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::lifecycle::RuntimeContainer;
-use crate::local_path::PodPauser;
+use crate::log_links::log_directory;
 use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
 use crate::paths::Paths;
 use crate::pod::uid;
+use crate::pod_pauses::PodPauser;
 use crate::podspec::{
     ConfigError, check_hostname_length, dns_warnings, overhead_resources, pod_limits, sandbox_config,
     sandbox_resources,
@@ -99,7 +100,7 @@ impl RuntimeManager {
     /// Reads the node's resolver configuration anew each time. `warn_about_dns` reports a failure.
     fn sandbox_config(&self, pod: &Pod, attempt: u32) -> PodSandboxConfig {
         let resolver = offload::in_place(|| resolver::load(&self.resolv_conf)).unwrap_or_default();
-        let log_dir = self.paths.log_dir(pod);
+        let log_dir = log_directory(&self.paths, pod);
         let mut config =
             sandbox_config(pod, attempt, &self.node.cluster, &resolver, &log_dir.to_string_lossy());
 
@@ -132,7 +133,7 @@ impl RuntimeManager {
             self.events.pod_event(pod, EventType::Normal, "SandboxChanged", note);
         }
 
-        files::create_dir(&self.paths.log_dir(pod), 0o755)?;
+        files::create_dir(&log_directory(&self.paths, pod), 0o755)?;
         self.cgroups.apply(pod, pod_limits(pod)).await?;
         self.cni
             .update_links()

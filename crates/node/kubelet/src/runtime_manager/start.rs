@@ -11,6 +11,7 @@ use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
 use crate::devices::CdiUse;
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
+use crate::log_links::log_directory;
 use crate::pod::find_container;
 use crate::podspec::{
     ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_dropped_capabilities,
@@ -86,7 +87,7 @@ impl RuntimeManager {
             .await
             .map_err(|message| Waiting::new("NetworkNotReady", message))?;
 
-        let log_dir = self.paths.log_dir(pod);
+        let log_dir = log_directory(&self.paths, pod);
         let mut sandbox = self.sandbox_config(pod, start.sandbox_attempt);
         let config_error = |error: ConfigError| Waiting::new("CreateContainerConfigError", error.0);
         self.add_volume_groups_to_sandbox(pod, &mut sandbox).map_err(config_error)?;

@@ -9,10 +9,9 @@ use offload::IoMutex;
 use offload::PathExt;
 use offload::fs::File;
 
-use crate::config::{Config, RuntimeKind};
 use crate::files;
 use crate::network::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
-use crate::paths::{builtin_runtime_dir_in, cni_config_dir_in, cni_links_dir_in};
+use crate::paths::builtin_runtime_dir_in;
 
 /// The plugins that the configuration of Skiff's pod network names.
 const POD_NETWORK_PLUGINS: [&str; 2] = ["bridge", "portmap"];
@@ -22,30 +21,22 @@ const WRAPPER_HEADER: &str =
 /// Where this node has its CNI configuration and plugins.
 #[derive(Debug, Clone)]
 pub(crate) struct CniDirectories {
-    packaged_plugins: PathBuf,
+    /// The directory of the distribution's package.
+    pub packaged_plugins: PathBuf,
     /// The directory that the runtime reads; `None` with another pod network or an external runtime.
-    config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// For containerd, which before 2.1 takes only one directory of plugins: symlinks to those of both.
-    links: Option<PathBuf>,
+    pub links: Option<PathBuf>,
     /// For the built-in runtime on Skiff's pod network: a script that stands for a missing reference plugin.
-    wrapper: Option<String>,
+    pub wrapper: Option<String>,
 }
 
 impl CniDirectories {
-    pub fn of(config: &Config) -> Self {
-        Self {
-            packaged_plugins: config.cni_plugins.clone(),
-            config: config.reads_own_cni_directory().then(|| cni_config_dir_in(&config.data_dir)),
-            links: links_directory(config),
-            wrapper: (config.runs_builtin_runtime() && !config.external_cni).then(|| render_wrapper(config)),
-        }
-    }
-
     /// Links the plugins that have been installed since the last call.
     pub fn update_links(&self) -> io::Result<()> {
         let Some(links) = &self.links else { return Ok(()) };
         offload::fs::create_dir_all(links)?;
-        crate::log_links::remove_dead_links(links)?;
+        files::remove_dead_links(links)?;
 
         for directory in [&self.packaged_plugins, Path::new(STANDARD_PLUGINS_DIR)] {
             for plugin in files::list(directory)? {
@@ -118,11 +109,11 @@ fn is_same_or_parent(path: &Path, directory: &str) -> bool {
     path == directory || Some(path) == directory.parent()
 }
 
-fn render_wrapper(config: &Config) -> String {
+/// The script by which `program` acts as a reference plugin, for the built-in runtime of `data_dir`.
+pub(crate) fn render_wrapper(program: &Path, data_dir: &Path) -> String {
     let quote = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
-    let program = quote(&config.builtin.program);
-    let root = quote(&builtin_runtime_dir_in(&config.data_dir));
-    format!("{WRAPPER_HEADER}exec {program} cni-plugin {root}\n")
+    let root = quote(&builtin_runtime_dir_in(data_dir));
+    format!("{WRAPPER_HEADER}exec {} cni-plugin {root}\n", quote(program))
 }
 
 /// Whether there is no such plugin, or only Skiff's wrapper.
@@ -148,12 +139,4 @@ pub(super) fn remove_wrappers() -> io::Result<()> {
         }
     }
     Ok(())
-}
-
-/// The directory of plugins for Skiff's containerd on Skiff's pod network.
-pub(crate) fn links_directory(config: &Config) -> Option<PathBuf> {
-    let is_needed = config.standard_paths
-        && config.reads_own_cni_directory()
-        && config.runtime_kind == RuntimeKind::Containerd;
-    is_needed.then(|| cni_links_dir_in(&config.configured_data_dir))
 }

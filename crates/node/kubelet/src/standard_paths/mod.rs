@@ -15,7 +15,6 @@ use host::bind_mounts::{is_mount_point, is_same_file, mirror, remove_mirror};
 use offload::PathExt;
 use offload::fs::File;
 
-use crate::config::Config;
 use crate::files;
 use crate::network::{self, STANDARD_CONFIG_DIR};
 use crate::paths::{
@@ -30,14 +29,17 @@ const OTHER_KUBELET_FILES: [&str; 5] =
 const CREATED_DIRS: &str = "mount-points";
 
 /// Mounts the node's directories at the standard paths, as far as those are free. The node also works without them.
-pub(crate) fn install(config: &Config) {
-    if let Err(error) = install_kubelet_root(config) {
+///
+/// `add_on_directories` go into upstream's root too. `has_own_cni_directory` says that the runtime reads its CNI configuration
+/// from the data directory.
+pub(crate) fn install(data_dir: &Path, add_on_directories: &[PathBuf], has_own_cni_directory: bool) {
+    if let Err(error) = install_kubelet_root(data_dir, add_on_directories) {
         tracing::warn!(
             %error,
             "this node does not use {UPSTREAM_ROOT}; hostPath volumes below it are mapped to the data directory"
         );
     }
-    if let Err(error) = sync_cni_directory(config) {
+    if let Err(error) = sync_cni_directory(data_dir, has_own_cni_directory) {
         tracing::warn!(%error, "failed to update {STANDARD_CONFIG_DIR}");
     }
 }
@@ -53,8 +55,7 @@ fn in_upstream_root(directory: &Path) -> PathBuf {
     Path::new(UPSTREAM_ROOT).join(directory.file_name().unwrap_or_default())
 }
 
-fn install_kubelet_root(config: &Config) -> Result<()> {
-    let data_dir = &config.data_dir;
+fn install_kubelet_root(data_dir: &Path, add_on_directories: &[PathBuf]) -> Result<()> {
     let directories = kubelet_directories(data_dir);
     for directory in &directories {
         host::files::create_dir_if_missing(directory, 0o750)?;
@@ -86,7 +87,7 @@ fn install_kubelet_root(config: &Config) -> Result<()> {
         mount_at(data_dir, directory, &in_upstream_root(directory))?;
     }
 
-    for directory in &config.add_on_directories {
+    for directory in add_on_directories {
         let at = in_upstream_root(directory);
         if let Err(error) = check_free(directory, &at).and_then(|()| mount_at(data_dir, directory, &at)) {
             tracing::warn!(%error, ?directory, "failed to mount an add-on's directory in {UPSTREAM_ROOT}");
@@ -106,11 +107,10 @@ fn link_plugin_directories(data_dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn sync_cni_directory(config: &Config) -> Result<()> {
-    let data_dir = &config.data_dir;
+fn sync_cni_directory(data_dir: &Path, has_own_cni_directory: bool) -> Result<()> {
     let own = cni_config_dir_in(data_dir);
     let standard = Path::new(STANDARD_CONFIG_DIR);
-    if !config.reads_own_cni_directory() {
+    if !has_own_cni_directory {
         return Ok(unmount_from(&own, standard)?);
     }
     // The runtime of the machine's other kubelet would put its pods into this node's network.

@@ -28,7 +28,6 @@ use self::disks::writable_layer_usage;
 use self::external::ExternalVolumes;
 use crate::config::Config;
 use crate::csi::CsiManager;
-use crate::managed_runtime::runtime_socket;
 use crate::pod::uid;
 use crate::podspec::PodCgroupNames;
 use crate::runtime::Runtime;
@@ -108,7 +107,7 @@ impl Stats {
             pods,
             workers,
             runtime,
-            runtime_socket: runtime_socket(config),
+            runtime_socket: config.runtime_socket(),
             csi,
             external: ExternalVolumes::default(),
             samples: Mutex::default(),

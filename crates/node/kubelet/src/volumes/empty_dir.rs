@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use offload::PathExt;
 
 use super::VolumeManager;
-use crate::pod_evidence::NodeIoError;
+use crate::io_error::NodeIoError;
 use crate::podspec::{huge_pages, pod_limits};
 use crate::volume_ownership;
 

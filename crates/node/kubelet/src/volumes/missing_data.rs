@@ -15,6 +15,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use kube::api::{Patch, PatchParams};
 use offload::PathExt;
 use pod_rules::local_path::{TRACKED_BY, is_local_path};
+use pod_rules::status::has_had_containers;
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, DATA_MISSING, INITIALIZED, Loss};
 use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
@@ -27,7 +28,7 @@ use super::replaced_directory::{
 };
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
-use crate::pod::{full_name, has_had_containers, uid};
+use crate::pod::{full_name, uid};
 use crate::volume_inventory::{self, Comparison};
 use crate::{filesystems, local_path};
 

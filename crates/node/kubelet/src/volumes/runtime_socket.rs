@@ -28,7 +28,7 @@ pub(crate) struct RuntimeSocket {
 
 impl RuntimeSocket {
     pub fn of(config: &Config) -> Self {
-        Self { kind: config.managed_runtime(), path: crate::managed_runtime::runtime_socket(config) }
+        Self { kind: config.managed_runtime(), path: config.runtime_socket() }
     }
 
     /// Records a warning if `host_path` is meant to have a runtime's socket, and does not.

@@ -70,7 +70,7 @@ impl Machine {
 
     /// A client of the machine's container runtime.
     pub fn runtime(&self) -> cri::Client {
-        cri::Client::new(&kubelet::managed_runtime::runtime_socket(&self.config))
+        cri::Client::new(&self.config.runtime_socket())
     }
 
     /// Starts the kubelet.

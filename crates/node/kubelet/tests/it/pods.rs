@@ -220,7 +220,7 @@ fn a_runtime_restart_loses_no_pod() {
             assert!(refusal.contains("has containers. Run `skiff stop"), "{refusal}");
 
             // The same daemon as an external runtime, which the kubelet does not restart.
-            let runtime = kubelet::managed_runtime::daemon_of(machine.config.runtime_kind, &data);
+            let runtime = kubelet::managed_runtime::lookup::daemon_of(machine.config.runtime_kind, &data);
             machine.config.runtime_endpoint = Some(runtime.socket.clone());
             machine.start();
             machine.node_ready(true).await;

@@ -9,7 +9,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard};
 
-use super::last_known::LastFailure;
+use super::last_failure::LastFailure;
 use super::sections::KnownSections;
 use crate::access::Access;
 use crate::admission_chain::AdmissionChain;

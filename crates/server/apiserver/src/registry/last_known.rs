@@ -21,9 +21,6 @@ use crate::storage::store_error;
 use crate::types::{Decision, RequestInfo};
 use crate::watch::CachedObject;
 
-/// For this long after the store has failed a read, those that accept the last known state do not wait for it again.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-
 /// Whether a read reflects the store's latest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
@@ -31,37 +28,6 @@ pub enum Freshness {
     Newest,
     /// The state when the store lost its quorum.
     LastKnown,
-}
-
-/// When the store last failed a read for lack of a quorum, and how.
-///
-/// It takes seconds to do so, and an explanation or a page of the console needs dozens of reads.
-#[derive(Debug, Default)]
-pub struct LastFailure(Mutex<Option<(Instant, StoreError)>>);
-
-impl LastFailure {
-    /// Reads from the store, unless that has just failed and the request accepts the last known state.
-    pub async fn read<T, F>(&self, call: &Call, read: impl FnOnce() -> F) -> Result<T, StoreError>
-    where
-        F: Future<Output = Result<T, StoreError>>,
-    {
-        if call.headers.contains_key(HEADER)
-            && let Some(error) = self.recent()
-        {
-            return Err(error);
-        }
-
-        let outcome = read().await;
-        if let Err(error @ StoreError::Unavailable(_)) = &outcome {
-            *self.0.lock() = Some((Instant::now(), error.clone()));
-        }
-        outcome
-    }
-
-    fn recent(&self) -> Option<StoreError> {
-        let (time, error) = self.0.lock().clone()?;
-        (time.elapsed() < RETRY_INTERVAL).then_some(error)
-    }
 }
 
 /// Waits until the cache holds everything that was committed before the request, unless that may do with the last known state.

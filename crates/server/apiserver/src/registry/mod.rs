@@ -16,6 +16,7 @@ mod equality;
 mod eviction;
 mod field_manager;
 mod intake;
+mod last_failure;
 pub mod last_known;
 mod list;
 mod owner_references;

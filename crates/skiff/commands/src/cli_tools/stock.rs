@@ -12,7 +12,7 @@ use data_dir::layout::ADMIN_KUBECONFIG;
 use kubelet::config::RuntimeKind;
 use kubelet::containerd::Layout;
 use kubelet::managed_runtime::choice::RuntimeChoice;
-use kubelet::managed_runtime::daemon_of;
+use kubelet::managed_runtime::lookup::daemon_of;
 use offload::PathExt;
 use offload::fs::{File, Metadata};
 

@@ -30,7 +30,7 @@ pub struct AnnouncerFlags {
 /// Runs until shutdown, then releases all addresses.
 pub async fn run(flags: AnnouncerFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
-    let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
+    let address = flags.node_ip.unwrap_or_else(host::network::primary_address);
     let underlay = host::links::underlay(address).await.context("--node-ip")?;
     let node_name = node_name(flags.hostname_override.as_deref())?;
 

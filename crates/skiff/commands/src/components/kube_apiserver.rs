@@ -53,7 +53,7 @@ async fn serve(
     let [(_, serving_chain), _] = flags.serving_files();
     let (tls, authentication_updates) = flags.reloading_tls()?;
 
-    let mut config = flags.config(host::system::primary_address())?;
+    let mut config = flags.config(host::network::primary_address())?;
     if let (Some(chain), Some(key)) = (&flags.proxy_client_cert_file, &flags.proxy_client_key_file) {
         let identity =
             Identity::from_files(chain, key).context("--proxy-client-cert-file, --proxy-client-key-file")?;

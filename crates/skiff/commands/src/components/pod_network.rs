@@ -45,7 +45,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     let node_client =
         api_client::connect::from_kubeconfig(&flags.node_kubeconfig).context("--node-kubeconfig")?;
 
-    let address = flags.node_ip.unwrap_or_else(host::system::primary_address);
+    let address = flags.node_ip.unwrap_or_else(host::network::primary_address);
     let config = pod_network::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
         mode: flags.pod_network.mode(),

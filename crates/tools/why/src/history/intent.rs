@@ -1,12 +1,20 @@
 //! Finds the last change that somebody meant, among those with which controllers and nodes react to it.
 
+use pod_rules::{deleted_volumes, volume_record, volume_status, volume_usage};
 use serde_json::Value;
 
-use super::revert::VOLUME_ANNOTATIONS;
 use super::timeline::{self, Entry};
 use crate::diff::FieldChange;
 use crate::users::is_component;
 
+/// The orders and reports of local-path volumes, which belong to no version. An old order would be carried out again.
+pub const VOLUME_ANNOTATIONS: [&str; 5] = [
+    volume_status::REQUEST,
+    volume_status::STATUS,
+    volume_record::RECORD,
+    volume_usage::USAGE,
+    deleted_volumes::DELETED,
+];
 /// What the Deployment controller writes after each rollout, possibly through another server.
 const REVISION_ANNOTATION: &str = r#"metadata.annotations["deployment.kubernetes.io/revision"]"#;
 

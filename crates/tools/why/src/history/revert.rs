@@ -3,11 +3,10 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use http::Method;
-use pod_rules::{deleted_volumes, volume_record, volume_status, volume_usage};
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
-use super::intent::{self, NoIntent};
+use super::intent::{self, NoIntent, VOLUME_ANNOTATIONS};
 use super::target::{Target, Version, quote_refusal, status_code};
 use super::timeline::{self, Entry};
 use super::volumes::DeletedVolume;
@@ -21,14 +20,6 @@ use crate::remedy::select_cluster;
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];
 /// The fields that an existing object keeps. With its `resourceVersion`, a concurrent change is a conflict.
 const KEPT_METADATA: [&str; 4] = ["uid", "resourceVersion", "finalizers", "ownerReferences"];
-/// The orders and reports of local-path volumes, which belong to no version. An old order would be carried out again.
-pub const VOLUME_ANNOTATIONS: [&str; 5] = [
-    volume_status::REQUEST,
-    volume_status::STATUS,
-    volume_record::RECORD,
-    volume_usage::USAGE,
-    deleted_volumes::DELETED,
-];
 /// Counters of rollouts, which advance whatever the user writes.
 const ROLLOUT_COUNTERS: [&str; 2] =
     ["deployment.kubernetes.io/revision", "deprecated.daemonset.template.generation"];

@@ -1,6 +1,6 @@
 //! Whether a pod's memory had been growing when one of its containers ended, and since when.
 
-use super::records::Sample;
+use super::sample::Sample;
 
 /// The samples of a period are compared in so many parts, which evens out garbage collection.
 const PARTS: usize = 4;

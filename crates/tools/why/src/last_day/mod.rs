@@ -6,6 +6,7 @@
 
 mod growth;
 mod records;
+mod sample;
 mod terminal;
 #[cfg(test)]
 mod tests;
@@ -13,7 +14,8 @@ mod tests;
 use kube::Client;
 use serde::Deserialize;
 
-pub use self::records::{Exit, LastDay, Pod, PodDay, Sample, Usage, clock_time};
+pub use self::records::{Exit, LastDay, Pod, PodDay, Usage, clock_time};
+pub use self::sample::Sample;
 pub(crate) use self::terminal::{Detail, format};
 use crate::explanation::object_label;
 use crate::query::ObjectQuery;

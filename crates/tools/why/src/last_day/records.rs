@@ -4,6 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::growth;
+use super::sample::Sample;
 use crate::snapshot::{format_bytes, format_seconds};
 use crate::text::{Quoted, Text};
 
@@ -59,24 +60,6 @@ pub struct Exit {
     log: Option<String>,
     /// The same for exits that are alike.
     pub(super) group: String,
-}
-
-/// The usage in one minute.
-#[derive(Clone, Copy, Debug, Deserialize)]
-#[serde(from = "(u32, u64, u32, u64)")]
-pub struct Sample {
-    /// The end of that minute.
-    pub time: i64,
-    /// In CPUs.
-    pub cpu: f64,
-    /// The working set, in bytes.
-    pub memory: f64,
-}
-
-impl From<(u32, u64, u32, u64)> for Sample {
-    fn from((time, _revision, millicores, kibibytes): (u32, u64, u32, u64)) -> Sample {
-        Sample { time: time.into(), cpu: f64::from(millicores) / 1000.0, memory: kibibytes as f64 * 1024.0 }
-    }
 }
 
 /// The samples of a pod or a node.

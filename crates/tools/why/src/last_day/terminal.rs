@@ -1,6 +1,7 @@
 //! Prints the records for a terminal, with a plot of one line each for memory and CPU.
 
-use super::records::{Exit, LastDay, PodDay, Sample, Usage, clock_time};
+use super::records::{Exit, LastDay, PodDay, Usage, clock_time};
+use super::sample::Sample;
 use crate::snapshot::format_bytes;
 use crate::text::Text;
 

@@ -7,7 +7,7 @@ use pod_rules::volume_data::{Loss, reported_loss};
 use pod_rules::volume_status::{self, Action, Failure, Protection, Status};
 use pod_rules::{local_path, volumes};
 
-use super::{command, destination, name, namespace, stranded};
+use super::{command, destination, is_node_lost, name, namespace};
 use crate::backup_state::{Flaw, Restorable, flaws};
 use crate::cause_kind::CauseKind;
 use crate::culprit::ObjectName;
@@ -178,7 +178,7 @@ pub fn offer(
 fn is_restored_with_all(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> bool {
     let Some(status) = status_or_unlisted(claim) else { return false };
     let is_missing = reported_loss(claim).is_some_and(|report| report.loss != Loss::DiskNotMounted)
-        || stranded::is_node_lost(snapshot, &status.node);
+        || is_node_lost(snapshot, &status.node);
     match Restorable::of(&status) {
         Restorable::Latest(backup) => is_missing && !backup.is_of_earlier_volume,
         restorable => is_missing && restorable == Restorable::Unknown,

@@ -16,8 +16,9 @@ use pod_rules::volumes;
 
 use crate::culprit;
 use crate::explanation::{Cause, Diagnosis};
+use crate::node_state;
 use crate::remedy::Effect;
-use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::{ClusterSnapshot, node_named};
 use crate::text::{Quoted, Text};
 
 /// Adds to the diagnosis of a bound PVC what concerns only the PVC. None of it keeps a pod from starting.
@@ -79,4 +80,11 @@ fn command(action: Action, claim: &PersistentVolumeClaim) -> ShellCommand {
         .operand(action.name())
         .operand(name(claim))
         .in_namespace(namespace(claim))
+}
+
+fn is_node_lost(snapshot: &ClusterSnapshot, name: &str) -> bool {
+    match node_named(snapshot, name) {
+        Some(node) => node_state::readiness(node) == "Unknown",
+        None => !name.is_empty() && snapshot.has_listed("nodes"),
+    }
 }

@@ -5,7 +5,7 @@ use pod_rules::volume_status::{self, Action, Status};
 use pod_rules::{status, volumes};
 
 use super::backups::{self, Offer};
-use super::{command, destination, label, name, namespace};
+use super::{command, destination, is_node_lost, label, name, namespace};
 use crate::advice::{Name, advice};
 use crate::cause_kind::CauseKind;
 use crate::culprit::{self, ObjectName};
@@ -62,13 +62,6 @@ pub fn claim_cause(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) ->
     let mut waiting =
         snapshot.pods.iter().filter(|pod| status::is_active(*pod) && status::node_name(*pod).is_empty());
     cause(snapshot, claim, waiting.any(|pod| uses_pvc(pod, name(claim))))
-}
-
-pub fn is_node_lost(snapshot: &ClusterSnapshot, name: &str) -> bool {
-    match node_named(snapshot, name) {
-        Some(node) => node_state::readiness(node) == "Unknown",
-        None => !name.is_empty() && snapshot.has_listed("nodes"),
-    }
 }
 
 /// Only a cluster with the volume controller has statuses, and can follow this advice.

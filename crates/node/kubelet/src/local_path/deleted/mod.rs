@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::Context;
-use api_client::events::EventType;
-use k8s_openapi::api::core::v1::PersistentVolume;
+use api_client::events::{EventType, Recorder, node_reference};
+use k8s_openapi::api::core::v1::{ObjectReference, PersistentVolume};
 use offload::{IoMutex, Mutex, PathExt};
 use pod_rules::deleted_volumes::DeletedVolume;
 use pod_rules::local_path;
@@ -34,7 +34,6 @@ pub(crate) use self::space::Limits;
 use self::space::{Roles, Verdict};
 use super::patterns::PatternPath;
 use super::{EvictingDisks, directories, quota};
-use crate::events::EventRecorder;
 use crate::paths::Paths;
 use crate::volume_inventory;
 
@@ -48,7 +47,9 @@ const CREATION_TIMEOUT: Duration = Duration::from_mins(10);
 pub(crate) struct DeletedVolumes {
     context: Context,
     paths: Paths,
-    events: EventRecorder,
+    events: Recorder,
+    /// What events are about.
+    node: ObjectReference,
     limits: Limits,
     started: Instant,
     state: Mutex<State>,
@@ -179,11 +180,18 @@ fn choose_base(volume: &PersistentVolume, directory: &Path) -> io::Result<PathBu
 }
 
 impl DeletedVolumes {
-    pub fn new(context: Context, paths: Paths, events: EventRecorder, limits: Limits) -> Arc<Self> {
+    pub fn new(
+        context: Context,
+        node_name: &str,
+        paths: Paths,
+        events: Recorder,
+        limits: Limits,
+    ) -> Arc<Self> {
         Arc::new(Self {
             context,
             paths,
             events,
+            node: node_reference(node_name),
             limits,
             started: Instant::now(),
             state: Mutex::default(),
@@ -384,7 +392,7 @@ impl DeletedVolumes {
     fn report_purge(&self, volume: &DeletedVolume, kind: EventType, when: &str) {
         let note = format!("Purged {} {when}", describe_files(volume));
         tracing::info!("{note}");
-        self.events.node_event(kind, "DeletedVolumePurged", note);
+        self.events.event(&self.node, kind, "DeletedVolumePurged", note);
     }
 }
 

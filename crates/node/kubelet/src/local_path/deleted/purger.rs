@@ -225,7 +225,7 @@ impl DeletedVolumes {
                 let note =
                     format!("Failed to purge {files}, with the ID {id} in {}: {error}", base.display());
                 tracing::warn!("{note}");
-                self.events.node_event(EventType::Warning, "DeletedVolumeFailedPurge", note);
+                self.events.event(&self.node, EventType::Warning, "DeletedVolumeFailedPurge", note);
             }
         }
     }

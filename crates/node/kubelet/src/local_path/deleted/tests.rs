@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use api_machinery::clock::Clock;
+use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
 use pod_rules::deleted_volumes::RETENTION;
 use serde_json::json;
@@ -16,9 +17,18 @@ use crate::local_path::removal::put_directories_away;
 /// As after a start of the kubelet, with the clock at this year.
 fn start(data: &Path, year: i16, limits: Limits) -> Arc<DeletedVolumes> {
     let now: Timestamp = format!("{year}-01-01T00:00:00Z").parse().expect("a time");
-    let context = crate::fake_api::FakeApi::default().context(Clock::simulated(now));
-    let events = EventRecorder::new(&context, "n", None);
-    let volumes = DeletedVolumes::new(context, crate::Config::new("n", data).paths(), events, limits);
+    let unreachable =
+        tower::service_fn(|_| std::future::pending::<std::io::Result<http::Response<kube::client::Body>>>());
+    let context = Context {
+        client: kube::Client::new(unreachable, "default"),
+        clock: Clock::simulated(now),
+        entropy: Entropy::seeded(1),
+        tasks: Default::default(),
+        shutdown: Default::default(),
+    };
+
+    let events = Recorder::new(&context, "kubelet", None);
+    let volumes = DeletedVolumes::new(context, "n", Paths::under(data), events, limits);
     volumes.scan(&data.join("storage")).expect("readable");
     volumes
 }

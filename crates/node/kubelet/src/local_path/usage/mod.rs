@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn volumes_are_found_in_storage_directories_and_among_other_data() {
         let root = tempfile::tempdir().expect("a directory");
-        let paths = crate::Config::new("n", root.path().join("data")).paths();
+        let paths = Paths::under(&root.path().join("data"));
         let node_path = root.path().join("disk");
         for name in ["pvc-1_shop_db", "pvc-1_instant-a", "lost+found"] {
             std::fs::create_dir_all(paths.storage_dir().join(name)).expect("created");

@@ -3,7 +3,7 @@
 use tokio::time::sleep;
 
 use super::*;
-use crate::local_path::Pause;
+use crate::pod_pauses::Pause;
 
 const LIMIT: Duration = Duration::from_secs(30);
 const MOMENT: Duration = Duration::from_millis(100);

@@ -1,10 +1,9 @@
-//! The container runtimes that a kubelet can start, and the settings of the built-in one.
+//! The container runtimes that Skiff can run, and their settings.
 
 use std::fmt;
 use std::path::PathBuf;
 
 use host::containers::installed::{self, InstalledRuntime};
-
 use serde::{Deserialize, Serialize};
 
 /// A container runtime that the kubelet starts and supervises.

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use host::cgroup::Freezer;
 
 use crate::files;
+use crate::io_error::NodeIoError;
 use crate::paths::agent_dir_in;
-use crate::pod_evidence::NodeIoError;
 
 fn directory(data_dir: &Path) -> PathBuf {
     agent_dir_in(data_dir).join("paused-pods")

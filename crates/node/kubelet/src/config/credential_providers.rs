@@ -1,8 +1,11 @@
-//! The items of a CredentialProviderConfig, and their validation.
+//! The items of a CredentialProviderConfig, their validation, and the plugins that they name.
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
 
-use api_machinery::field::{Errors, Path};
+use anyhow::bail;
+use api_machinery::field::{Errors, Path, aggregate};
 use api_machinery::names::is_qualified_name;
 use jiff::SignedDuration;
 use serde::Deserialize;
@@ -12,7 +15,7 @@ use small_code::CollectBTree;
 use crate::lifecycle::go_duration;
 
 /// The supported API versions. They are identical, except that only the first has service account fields.
-pub(super) const VERSIONS: [&str; 3] = [
+pub(crate) const VERSIONS: [&str; 3] = [
     "credentialprovider.kubelet.k8s.io/v1",
     "credentialprovider.kubelet.k8s.io/v1alpha1",
     "credentialprovider.kubelet.k8s.io/v1beta1",
@@ -22,18 +25,18 @@ pub(super) const VERSIONS: [&str; 3] = [
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct ProviderConfiguration {
-    pub(super) name: String,
-    pub(super) match_images: Vec<String>,
-    pub(super) default_cache_duration: Option<SignedDuration>,
-    pub(super) api_version: String,
-    pub(super) args: Vec<String>,
-    pub(super) env: Vec<Variable>,
-    pub(super) token_attributes: Option<TokenAttributes>,
+    pub(crate) name: String,
+    pub(crate) match_images: Vec<String>,
+    pub(crate) default_cache_duration: Option<SignedDuration>,
+    pub(crate) api_version: String,
+    pub(crate) args: Vec<String>,
+    pub(crate) env: Vec<Variable>,
+    pub(crate) token_attributes: Option<TokenAttributes>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Variable {
+pub(crate) struct Variable {
     pub name: String,
     pub value: String,
 }
@@ -41,7 +44,7 @@ pub(super) struct Variable {
 /// `tokenAttributes`: what a plugin receives of the pod's service account.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct TokenAttributes {
+pub(crate) struct TokenAttributes {
     /// The audience of the token.
     pub service_account_token_audience: String,
     cache_type: String,
@@ -54,7 +57,7 @@ const CACHE_BY_ACCOUNT: &str = "ServiceAccount";
 const CACHE_BY_TOKEN: &str = "Token";
 
 /// Validates the providers, with the messages of upstream's `validateCredentialProviderConfig`.
-pub(super) fn validate(list: &[ProviderConfiguration]) -> Errors {
+pub(crate) fn validate(list: &[ProviderConfiguration]) -> Errors {
     let mut errors = Errors::new();
     let providers = Path::new("providers");
     if list.is_empty() {
@@ -181,6 +184,41 @@ fn validate_keys(path: &Path<'_>, keys: &[String], errors: &mut Errors) {
         if !seen.insert(key) {
             errors.duplicate(path, key.as_str());
         }
+    }
+}
+
+/// A credential provider plugin.
+#[derive(Clone, Debug)]
+pub struct Provider {
+    pub(crate) program: PathBuf,
+    pub(crate) config: ProviderConfiguration,
+}
+
+impl Provider {
+    /// The configured plugins, whose executables are in `directory`.
+    pub fn load_all(
+        list: &[ProviderConfiguration],
+        directory: &std::path::Path,
+    ) -> anyhow::Result<Vec<Provider>> {
+        let errors = validate(list).into_vec();
+        if !errors.is_empty() {
+            bail!(aggregate(&errors));
+        }
+
+        let mut providers = Vec::new();
+        for (index, config) in list.iter().enumerate() {
+            let program = directory.join(&config.name);
+            let is_executable = offload::fs::metadata(&program)
+                .is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0);
+            if !is_executable {
+                bail!(
+                    "providers[{index}].name: plugin binary executable {} did not exist",
+                    program.display()
+                );
+            }
+            providers.push(Provider { program, config: config.clone() });
+        }
+        Ok(providers)
     }
 }
 

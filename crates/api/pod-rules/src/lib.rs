@@ -3,6 +3,7 @@
 //!
 //! Nothing here uses the API, a cache or a clock. A rule that only one component needs belongs to that component.
 
+pub mod eviction;
 pub mod affinity;
 pub mod amounts;
 pub mod attachments;

@@ -7,8 +7,8 @@ use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use host::process::{Command, LinuxRunner, Runner};
 use kubelet::host_shutdown::{GraceLimits, Hold, stop_containers, stop_sandboxes};
-use kubelet::managed_runtime::ManagedRuntime;
-use kubelet::managed_runtime::choice::RuntimeChoice;
+use managed_runtime::ManagedRuntime;
+use managed_runtime::choice::RuntimeChoice;
 
 use crate::processes::{is_runtime_process, is_skiff, terminate_all};
 use crate::service::{ParseService, ROLES};

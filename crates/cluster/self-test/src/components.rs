@@ -37,7 +37,7 @@ pub fn failed_writes(node: &TestedNode) -> Vec<Finding> {
 pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
     let mut findings = Vec::new();
     if let Some(error) = node.kubelet.bridge_failure.borrow().as_ref() {
-        let message = format!("the bridge {} cannot be repaired: {error}", kubelet::network::BRIDGE);
+        let message = format!("the bridge {} cannot be repaired: {error}", host_setup::cni_config::BRIDGE);
         findings.push(Finding::new(POD_NETWORK_PROBLEM, "BridgeNotRepaired", &message, KEEPS_TRYING));
     }
     if node.pod_mtu.is_none() {

@@ -6,7 +6,7 @@ use cri::messages::{
     ImageSpec, LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext, NamespaceMode,
     ProfileType, RemoveImageRequest, SecurityProfile, StartContainerRequest,
 };
-use kubelet::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
+use managed_runtime::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
 use kubelet::self_test_link::PodSettings;
 use pod_rules::node_problems::{CONTAINER_PROBLEM, PODS_CANNOT_START};
 use preflight::Runtime;

@@ -48,7 +48,7 @@ fn is_near_a_limit(pods: &PodSettings) -> io::Result<bool> {
 /// Whether real pods have nearly all addresses of a pod CIDR. Addresses that have leaked do not count.
 pub async fn is_cidr_full(node: &TestedNode, pods: &PodSettings) -> Result<bool, cri::Error> {
     let subnets =
-        pods.cni_config_dir.as_deref().map(kubelet::network::configured_subnets).unwrap_or_default();
+        pods.cni_config_dir.as_deref().map(host_setup::cni_config::configured_subnets).unwrap_or_default();
     let sizes = subnets
         .iter()
         .filter_map(|subnet| 1_u128.checked_shl((subnet.max_prefix_len() - subnet.prefix_len()).into()));

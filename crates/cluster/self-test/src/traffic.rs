@@ -247,7 +247,7 @@ pub async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<O
     let mut addresses = vec![status.ip.parse::<IpAddr>()?];
     addresses.extend(status.additional_ips.iter().filter_map(|other| other.ip.parse::<IpAddr>().ok()));
 
-    let network = File::open(kubelet::network::namespace_of_sandbox(&details)?)?;
+    let network = File::open(host_setup::cni_config::namespace_of_sandbox(&details)?)?;
     let has_address =
         offload::in_place(|| host::links::in_namespace(&network, || host::links::can_bind(addresses[0])))?;
     if !has_address {

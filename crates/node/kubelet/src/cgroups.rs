@@ -9,9 +9,9 @@ use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
 use offload::Mutex;
 use tokio::time::Instant;
+use node_files::io_error::NodeIoError;
 
 use crate::cpu_manager::CpuManager;
-use crate::io_error::NodeIoError;
 use crate::metrics::CGROUP_DURATION;
 use crate::pod::{spec, uid};
 use crate::podspec::{PodCgroupNames, cpu_shares, qos_class, with_cfs_period};

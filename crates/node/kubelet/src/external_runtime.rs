@@ -12,13 +12,13 @@ use host::process::{LinuxRunner, Runner as _};
 use serde_json::Value;
 use tokio::sync::watch;
 use transport::retry::Backoff;
+use managed_runtime::archive::{PAUSE_IMAGE, pause_image};
+use managed_runtime::containerd::Layout;
+use host_setup::cni_config;
 
-use crate::archive::{PAUSE_IMAGE, pause_image};
 use crate::config::Config;
-use crate::containerd::Layout;
 use crate::events::EventRecorder;
 use crate::image_archives::{ArchiveImporter, ArchivedImages, ImageLoader, ImportedNames};
-use crate::network;
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
@@ -140,7 +140,7 @@ impl ExternalRuntimeManager {
         let config = &self.config;
         let own = Layout::under(&config.configured_data_dir).cni_config;
         if config.external_cni {
-            return network::uninstall(&own, directory).map_err(|error| update_error(directory, &error));
+            return cni_config::uninstall(&own, directory).map_err(|error| update_error(directory, &error));
         }
         if cidrs.is_empty() {
             return Ok(());
@@ -148,7 +148,7 @@ impl ExternalRuntimeManager {
 
         let addresses = config.paths().ipam_dir();
         let write = |directory: &Path| {
-            network::write(directory, cidrs, config.pod_mtu, &addresses)
+            cni_config::write(directory, cidrs, config.pod_mtu, &addresses)
                 .map_err(|error| update_error(directory, &error))
         };
         write(&own)?;
@@ -156,7 +156,7 @@ impl ExternalRuntimeManager {
             return Ok(());
         }
 
-        match network::conflicting_config(directory).map_err(|error| update_error(directory, &error))? {
+        match cni_config::conflicting_config(directory).map_err(|error| update_error(directory, &error))? {
             None => write(directory),
             Some(other) => Err(anyhow!(
                 "{other:?} configures another pod network. Remove it, or pass --flannel-backend=none to use it. \
@@ -175,7 +175,7 @@ fn cni_directory(info: &StringMap) -> PathBuf {
     let cni: Value =
         info.get("cniconfig").and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
     let reported = cni["PluginConfDir"].as_str().filter(|path| path.starts_with('/'));
-    reported.unwrap_or(network::STANDARD_CONFIG_DIR).into()
+    reported.unwrap_or(cni_config::STANDARD_CONFIG_DIR).into()
 }
 
 #[cfg(test)]
@@ -241,9 +241,9 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(1)).await;
         assert!(installed().contains("10.42.1.0/24"));
 
-        network::uninstall(&data.path().join("another"), &directory).expect("nothing to do");
+        cni_config::uninstall(&data.path().join("another"), &directory).expect("nothing to do");
         assert_ne!(installed(), "", "it belongs to another data directory");
-        network::uninstall(&Layout::under(data.path()).cni_config, &directory).expect("removed");
+        cni_config::uninstall(&Layout::under(data.path()).cni_config, &directory).expect("removed");
         assert_eq!(installed(), "");
         context.shutdown.cancel();
     }

@@ -18,9 +18,9 @@ use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use transport::retry::Backoff;
+use node_files::files;
+use host_setup::cni_config::{CNI_VERSION, NAME};
 
-use crate::files;
-use crate::network::{CNI_VERSION, NAME};
 use crate::runtime::Runtime;
 
 const TABLE: &str = "nat";

@@ -15,9 +15,9 @@ use offload::PathExt;
 use offload::fs::{File, TryLockError};
 use small_code::StableSort;
 use tokio::time::{Instant, timeout_at};
+use node_files::paths::agent_dir_in;
 
 use crate::lifecycle::{RuntimePod, State};
-use crate::paths::agent_dir_in;
 use crate::pod::{grace_period, spec};
 use crate::podspec::{CRITICAL_ANNOTATION, SIDECAR_ANNOTATION, add_recorded_container, stop_signal};
 use crate::runtime::{CONTAINER_NAME, POD_UID, Runtime};

@@ -9,13 +9,13 @@ use clap::{Args, Subcommand};
 use cri::messages::{AuthConfig, Image, ImageSpec, PullImageRequest};
 use offload::PathExt;
 use small_code::StableSort;
+use managed_runtime::archive::PAUSE_IMAGE;
+use managed_runtime::choice::RuntimeChoice;
+use node_files::paths::UPSTREAM_ROOT;
 
-use crate::archive::PAUSE_IMAGE;
 use crate::image_archives::{ImageLoader, import_archive};
 use crate::image_names::with_tag;
 use crate::images::{gc, invalid_reference_reason, is_valid_reference};
-use crate::managed_runtime::choice::RuntimeChoice;
-use crate::paths::UPSTREAM_ROOT;
 use crate::runtime::Runtime;
 
 const MAX_PASSWORD_BYTES: u64 = 64 << 10;

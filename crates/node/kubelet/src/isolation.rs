@@ -10,12 +10,12 @@ use cri::messages::{
     StatusResponse, UserNamespace,
 };
 use k8s_openapi::api::core::v1::{Container, Pod};
+use node_files::paths::Paths;
 
 use crate::config::RuntimeKind;
 use crate::events::EventRecorder;
 use crate::lifecycle::NodeFacts;
 use crate::node_info::NodeInfo;
-use crate::paths::Paths;
 use crate::pod::{all_containers, spec, uid};
 use crate::podspec::{app_armor_profile, selinux_options};
 use crate::runtime::Runtime;

@@ -5,8 +5,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::Pod;
+use node_files::paths::Paths;
 
-use crate::paths::Paths;
 use crate::pod::{name, namespace};
 use crate::podspec::log_directory_name;
 
@@ -33,10 +33,10 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use node_files::files::remove_dead_links;
+    use node_files::paths::links_beside;
 
     use super::*;
-    use crate::files::remove_dead_links;
-    use crate::paths::links_beside;
 
     #[test]
     fn a_link_names_its_container_and_is_removed_with_its_log() {

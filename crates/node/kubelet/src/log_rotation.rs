@@ -13,8 +13,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use offload::PathExt;
 use offload::fs::File;
+use node_files::files;
 
-use crate::files;
 use crate::runtime::Runtime;
 use crate::worker_registry::WorkerRegistry;
 

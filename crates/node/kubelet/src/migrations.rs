@@ -6,9 +6,9 @@ use std::io;
 use std::path::Path;
 
 use offload::PathExt;
+use node_files::files;
+use node_files::paths::Paths;
 
-use crate::files;
-use crate::paths::Paths;
 use crate::volumes::CLAIMS_DIR;
 
 /// Tools that search `volumes/*/NAME` take the links in it for volumes.

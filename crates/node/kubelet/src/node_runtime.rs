@@ -8,13 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use cri::messages::ContainerState;
 use small_code::CollectBTree;
+use managed_runtime::archive::PAUSE_IMAGE;
 
-use crate::archive::PAUSE_IMAGE;
 use crate::host_shutdown::{GraceLimits, Hold, stop_containers};
 use crate::image_archives::{RECORD_FILE, read_image_names, read_outcome};
 pub use crate::image_names::full_image_name;
+use managed_runtime::choice::RuntimeChoice;
+
 use crate::images::gc::used_images;
-use crate::managed_runtime::choice::RuntimeChoice;
 use crate::runtime::{POD_NAME, POD_NAMESPACE, Runtime};
 
 const KILLED_EXIT_CODE: i32 = 137;

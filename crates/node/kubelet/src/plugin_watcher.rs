@@ -14,6 +14,7 @@ use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::retry::Backoff;
+use node_files::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, resolve_kubelet_path};
 
 use crate::csi::messages::{Empty, PluginInfo, RegistrationStatus};
 use crate::csi::{CsiManager, INFO_TIMEOUT, registration};
@@ -22,7 +23,6 @@ use crate::devices::messages::DEVICE_PLUGIN;
 use crate::dra::DraManager;
 use crate::dra::messages::DRA_PLUGIN;
 use crate::dra::plugins::Plugin;
-use crate::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, resolve_kubelet_path};
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 

@@ -12,9 +12,9 @@ use host::tunables::SYSCTL_CHECK_INTERVAL;
 use offload::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use host_setup::cni_config::{self, BRIDGE};
+use node_files::paths::{Paths, cni_config_dir_in};
 
-use crate::network::{self, BRIDGE};
-use crate::paths::{Paths, cni_config_dir_in};
 use crate::port_guard::{PortGuard, on_bridge, open_network_namespace};
 use crate::runtime::Runtime;
 use crate::worker_registry::{Signal, WorkerRegistry};
@@ -85,7 +85,7 @@ impl BridgeRepairer {
     }
 
     async fn repair(&self, known: &mut Known) -> Result<()> {
-        let subnets = network::configured_subnets(&cni_config_dir_in(&self.paths.data_dir));
+        let subnets = cni_config::configured_subnets(&cni_config_dir_in(&self.paths.data_dir));
         if subnets.is_empty() {
             return Ok(());
         }
@@ -145,7 +145,7 @@ impl BridgeRepairer {
 
         // Another pod network may use the same CIDR.
         sandboxes
-            .retain(|sandbox| sandbox.ips.iter().any(|ip| network::is_allocated(ip, &self.paths.ipam_dir())));
+            .retain(|sandbox| sandbox.ips.iter().any(|ip| cni_config::is_allocated(ip, &self.paths.ipam_dir())));
         for sandbox in sandboxes {
             match adopt_port(runtime.as_ref(), bridge, &sandbox.id).await {
                 Ok(PodPort::Present) => {}

@@ -10,8 +10,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext};
 use offload::Mutex;
 use tokio::time::Instant;
+use node_files::io_error::NodeIoError;
 
-use crate::io_error::NodeIoError;
 use crate::pod::{all_containers, full_name, is_host_network, namespace, spec, uid};
 use crate::podspec::{pod_limits, qos_class};
 

@@ -9,15 +9,16 @@ use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use offload::PathExt;
+use node_files::io_error::NodeIoError;
+use node_files::paths::{Paths, unmount_and_remove};
+use node_files::files;
 
 use crate::cgroups::CgroupManager;
 use crate::dra::DraManager;
-use crate::io_error::NodeIoError;
 use crate::log_links::log_directory;
-use crate::paths::{Paths, unmount_and_remove};
 use crate::pod::uid;
 use crate::volumes::VolumeManager;
-use crate::{files, self_test_link, user_namespaces};
+use crate::{self_test_link, user_namespaces};
 
 pub(crate) struct PodSetup {
     pub paths: Paths,

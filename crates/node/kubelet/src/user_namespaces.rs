@@ -11,9 +11,8 @@ use cri::messages::IdMapping;
 use offload::IoMutex;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
-
-use crate::containerd::Layout;
-use crate::files;
+use managed_runtime::containerd::Layout;
+use node_files::files;
 
 const FILE: &str = "userns.json";
 const FORMAT_VERSION: u32 = 1;

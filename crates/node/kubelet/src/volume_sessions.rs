@@ -18,15 +18,16 @@ use rustix::fs::{CWD, RenameFlags};
 use rustix::io::Errno;
 use tokio::sync::OwnedMutexGuard;
 use transport::stream::Stream;
+use local_volumes::hung_paths::PathProber;
+use offload::keyed_lock::KeyedLock;
+use local_volumes::local_path::{self, DeletedVolumes, Limits, quota};
+use node_files::paths::Paths;
 
 use crate::events::EventRecorder;
-use crate::hung_paths::PathProber;
-use crate::keyed_lock::KeyedLock;
-use crate::local_path::{self, DeletedVolumes, Limits, quota};
-use crate::paths::Paths;
 pub use crate::pod_pauses::Pause;
+use local_volumes::volume_inventory;
+
 use crate::pod_pauses::PodPauser;
-use crate::volume_inventory;
 use crate::volumes::replaced_directory::{UsedDirectory, find_lack};
 pub use crate::volumes::replaced_directory::{birth_record, birth_time, recorded_birth};
 

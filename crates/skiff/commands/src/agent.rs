@@ -21,7 +21,7 @@ use kube_proxy::plan::Ranges;
 use kube_proxy::status::ProxyHealth;
 use kube_proxy::test_service::TestService;
 use kubelet::config::ServerTls;
-use kubelet::paths::POD_LOGS;
+use node_files::paths::POD_LOGS;
 use pod_network::access::UpgradeTrial;
 use pod_network::node::NodeNetwork;
 use self_test::TestedNode;
@@ -199,7 +199,7 @@ fn dns_config(node: &NodeFlags, kubelet: &kubelet::Config) -> dns::NodeConfig {
 async fn prepare_network(node: &NodeFlags, base: &BaseContext) -> Result<NodeNetwork> {
     let addresses = node.addressing.node_ips();
     let ranges = node.addressing.node_ranges();
-    let (backend, bridge) = (node.pod_network()?, kubelet::network::BRIDGE);
+    let (backend, bridge) = (node.pod_network()?, host_setup::cni_config::BRIDGE);
     let clients = node.routing.clients(&node.backend, node.cloud.cloud_provider.is_some());
     let trial = follow_upgrade_trial(base);
     Ok(NodeNetwork::prepare(node.name()?, backend, &addresses, ranges, bridge, clients, trial).await?)

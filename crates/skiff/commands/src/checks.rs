@@ -8,7 +8,7 @@ use data_dir::admin_kubeconfig;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use kube_proxy::ProxyMode;
 use kubelet::config::RuntimeKind;
-use kubelet::config::eviction::Signal;
+use pod_rules::eviction::Signal;
 use offload::PathExt;
 use pod_network::Mode;
 use preflight::{CheckConfigFlags, Finding, Node, Runtime, Setup};

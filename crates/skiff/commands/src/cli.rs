@@ -220,7 +220,7 @@ pub fn parse_service(command: &[String], origin: &Origin) -> Result<Service> {
     if has_node && origin.root == Path::new("/") {
         let mut config = node.base_kubelet_config()?;
         node.runtime.apply(&mut config)?;
-        kubelet::managed_runtime::choice::check_change(&config.runtime_config())?;
+        managed_runtime::choice::check_change(&config.runtime_config())?;
     }
 
     let name = if has_node { Some(node.name()?) } else { None };

@@ -38,7 +38,7 @@ impl NetworkPolicyFlags {
     ) -> Result<Option<(Arc<dyn NetworkGate>, SelfTestAccess)>> {
         let config = Config {
             node_name,
-            bridge: kubelet::network::BRIDGE,
+            bridge: host_setup::cni_config::BRIDGE,
             bridge_sysctls: BRIDGE_SYSCTLS.into(),
             filtered_bridges,
             marker,

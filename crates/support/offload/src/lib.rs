@@ -6,6 +6,7 @@
 //!
 //! `cargo xtask tidy` and clippy reject the standard library's equivalents in the code of the daemons.
 
+pub mod keyed_lock;
 mod file;
 pub mod fs;
 mod hand_off;

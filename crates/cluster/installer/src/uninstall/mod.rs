@@ -21,11 +21,11 @@ use host::links::{self, Change};
 use host::logind::LogindPaths;
 use host::nft::TableName;
 use ipnet::IpNet;
-use kubelet::containerd::Layout;
-use kubelet::managed_runtime::ManagedRuntime;
-use kubelet::paths::{POD_LOGS, links_beside};
+use managed_runtime::containerd::Layout;
+use managed_runtime::ManagedRuntime;
+use node_files::paths::{POD_LOGS, links_beside};
 use kubelet::podspec::PodCgroupNames;
-use kubelet::standard_paths;
+use host_setup::standard_paths;
 use offload::PathExt;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
@@ -346,14 +346,14 @@ fn remove_pod_logs(uid: &str) -> Result<()> {
         }
     }
 
-    kubelet::files::remove_dead_links(&links_beside(directory))
+    node_files::files::remove_dead_links(&links_beside(directory))
         .context("cannot remove container log symlinks")
 }
 
 /// Removes all pod sandboxes, and with them their networks and mounts, then stops the runtime.
 async fn remove_containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
-    kubelet::network::uninstall(&layout.cni_config, Path::new(kubelet::network::STANDARD_CONFIG_DIR))
+    host_setup::cni_config::uninstall(&layout.cni_config, Path::new(host_setup::cni_config::STANDARD_CONFIG_DIR))
         .context("cannot remove the CNI configuration")?;
 
     let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };

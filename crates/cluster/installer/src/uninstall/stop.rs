@@ -9,7 +9,7 @@ use cri::messages::{
     ListContainersRequest, ListPodSandboxRequest, StopContainerRequest, StopPodSandboxRequest,
 };
 use host::cgroup::{Groups, Hierarchy};
-use kubelet::managed_runtime::ManagedRuntime;
+use managed_runtime::ManagedRuntime;
 use offload::PathExt;
 
 use super::data_dir::DataDir;

@@ -20,6 +20,7 @@ use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use transport::retry::Backoff;
+use offload::keyed_lock::KeyedLock;
 
 use self::device::{Cloud, Devices};
 use self::node::NodePlugin;
@@ -27,7 +28,6 @@ use crate::api::with_request_timeout;
 use crate::config::Config;
 use crate::csi::messages::*;
 use crate::csi::{CsiManager, registration};
-use crate::keyed_lock::KeyedLock;
 
 const RETRY: Backoff = Backoff::from_millis(250, 5_000);
 /// Below the agent's directory.

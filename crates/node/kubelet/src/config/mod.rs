@@ -3,7 +3,6 @@
 pub mod cpu_manager;
 pub(crate) mod credential_providers;
 mod endpoints;
-pub mod eviction;
 pub mod image_gc;
 mod machine;
 pub mod shutdown;
@@ -18,14 +17,14 @@ use std::sync::Arc;
 use api_client::identity::Identity;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
+use pod_rules::eviction::EvictionSettings;
+use managed_runtime::config::RuntimeConfig;
+use managed_runtime::lookup::runtime_socket;
+use node_files::paths::{Paths, builtin_runtime_dir_in};
 
 use self::cpu_manager::CpuManagerSettings;
-use self::eviction::EvictionSettings;
 use self::image_gc::ImageSettings;
 use self::topology_manager::TopologySettings;
-use crate::managed_runtime::config::RuntimeConfig;
-use crate::managed_runtime::lookup::runtime_socket;
-use crate::paths::{Paths, builtin_runtime_dir_in};
 use crate::podspec::PodCgroupNames;
 
 pub use self::credential_providers::{Provider, ProviderConfiguration};
@@ -33,10 +32,8 @@ pub use self::endpoints::{EnabledEndpoints, LocalListeners};
 pub use self::machine::{Enforcement, Reserved, SwapBehavior};
 pub use self::timing::Timing;
 pub use crate::cpu_set::CpuSet;
-pub use crate::host_settings::HostSettings;
-pub use crate::managed_runtime::settings::{
-    BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind,
-};
+pub use host_setup::host_settings::HostSettings;
+pub use managed_runtime::settings::{BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind};
 
 /// TLS settings of the kubelet's server.
 #[derive(Clone)]
@@ -110,7 +107,7 @@ pub struct Config {
     /// The settings of whichever runtime Skiff runs.
     pub managed: ManagedSettings,
     /// Registry settings and drop-ins for Skiff's containerd.
-    pub containerd_additions: crate::containerd_config::ContainerdAdditions,
+    pub containerd_additions: managed_runtime::containerd::additions::ContainerdAdditions,
     /// Programs that other components need for pods to work. The node is not Ready without them.
     pub required_programs: Vec<PathBuf>,
     /// Why the pod network cannot carry traffic at present. The node is not Ready meanwhile.

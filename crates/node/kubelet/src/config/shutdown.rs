@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 use small_code::StableSort;
+use pod_rules::eviction::InvalidField;
 
-use crate::config::eviction::InvalidField;
 use crate::pod::{CRITICAL_PRIORITY, spec};
 
 /// The grace period of pods at or above a priority.

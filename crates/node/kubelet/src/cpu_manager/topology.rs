@@ -5,9 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use offload::PathExt;
+use node_files::files;
 
 use crate::cpu_set::{self, CpuSet};
-use crate::files;
 
 /// A kind of group of CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::Value;
+use node_files::paths::UPSTREAM_ROOT;
 
 use super::keyring::{matching_credentials, server_pattern};
-use crate::paths::UPSTREAM_ROOT;
 
 const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::STANDARD,

@@ -29,12 +29,12 @@ use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use offload::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use offload::keyed_lock::KeyedLock;
+use node_files::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 
 use crate::config::Config;
 use crate::events::EventRecorder;
-use crate::keyed_lock::KeyedLock;
 use crate::metrics::CSI_DURATION;
-use crate::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 use crate::tokens::TokenManager;
 
 pub(crate) use self::expansion::{may_need_expansion, pending_size};

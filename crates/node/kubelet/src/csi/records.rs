@@ -8,9 +8,8 @@ use offload::PathExt;
 use pod_rules::attachments;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
-
-use crate::files;
-use crate::paths::Paths;
+use node_files::files;
+use node_files::paths::Paths;
 
 const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const MOUNT_DIR: &str = "mount";

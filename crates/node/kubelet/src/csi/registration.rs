@@ -16,11 +16,11 @@ use serde_json::json;
 use small_code::CollectBTree;
 use tokio::sync::watch;
 use transport::retry::Backoff;
+use node_files::paths::{UPSTREAM_ROOT, resolve_plugin_path};
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};
 use crate::api::with_request_timeout;
-use crate::paths::{UPSTREAM_ROOT, resolve_plugin_path};
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 /// The node's ID per driver, as a JSON object.

@@ -11,13 +11,13 @@ use std::sync::Arc;
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use transport::retry::Backoff;
+use node_files::files;
+use node_files::paths::unmount_and_remove;
 
 use super::calls::{VolumeLock, is_final};
 use super::messages::{Empty, NodeStageVolumeRequest, NodeTeardownRequest};
 use super::records::{self, PodVolume, Publication};
 use super::{CsiManager, Driver, PublishError, UnregisteredDriver};
-use crate::files;
-use crate::paths::unmount_and_remove;
 
 const UNSTAGE_RETRY: Backoff = Backoff::from_millis(500, 30_000);
 

@@ -13,8 +13,8 @@ use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
 use pod_rules::attachments;
 use serde_json::json;
-
 use tokio::time::Instant;
+use node_files::paths::unmount_and_remove;
 
 use super::calls::{VolumeLock, is_final};
 use super::messages::*;
@@ -22,7 +22,6 @@ use super::records::{self, PodVolume, Publication, VolumeRecord};
 use super::source::{CsiVolume, Map, SecretName};
 use super::{CHECK_INTERVAL, CsiManager, Driver, UnregisteredDriver};
 use crate::api::{REQUEST_TIMEOUT, with_request_timeout};
-use crate::paths::unmount_and_remove;
 use crate::pod::{name, namespace, spec, uid};
 use crate::tokens;
 use crate::volume_ownership::{ChangePolicy, apply_fs_group};

@@ -29,13 +29,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use transport::retry::Backoff;
+use node_files::paths::DEVICE_PLUGINS_DIR;
 
 use self::allocations::{DeviceAllocations, DeviceIds, DeviceRequest, PodAllocations};
 use self::messages::ContainerDevices;
 use self::plugin::Plugin;
 use crate::config::Config;
 use crate::numa::{NumaSet, Supply};
-use crate::paths::DEVICE_PLUGINS_DIR;
 use crate::pod::{all_containers, init_containers, is_sidecar, uid};
 use crate::podspec::ConfigError;
 use crate::runtime::{POD_UID, Runtime};

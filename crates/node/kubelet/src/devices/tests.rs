@@ -62,7 +62,7 @@ fn upstream_host_paths_map_to_the_data_directory() {
     ];
     for (path, expected) in cases {
         assert_eq!(
-            crate::paths::resolve_kubelet_path(Path::new("/data"), Path::new(path)),
+            node_files::paths::resolve_kubelet_path(Path::new("/data"), Path::new(path)),
             Path::new(expected)
         );
     }

@@ -9,9 +9,9 @@ use anyhow::{anyhow, bail};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
 use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
+use node_files::files;
 
 use super::messages::{Claim, Device};
-use crate::files;
 
 /// One driver's part of a claim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -25,12 +25,12 @@ use pod_rules::status::is_terminal;
 use pod_rules::view::PodView;
 use small_code::SpawnBoxed;
 use tokio::time::timeout;
+use offload::keyed_lock::KeyedLock;
 
 use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
 use self::messages::{CdiDevice, ClaimResource, Device, DynamicResource};
 use self::plugins::Plugins;
 use crate::config::Config;
-use crate::keyed_lock::KeyedLock;
 use crate::pod::{name, namespace, uid};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,10 +4,10 @@ use std::io;
 use std::path::Path;
 
 use pod_rules::volume_usage::{Amount, Disk, DiskName, Resource};
+use pod_rules::eviction::Signal;
+use local_volumes::local_path::{EvictingDisk, EvictingDisks};
 
 use super::thresholds::Observations;
-use crate::config::eviction::Signal;
-use crate::local_path::{EvictingDisk, EvictingDisks};
 
 /// Each disk's signals for bytes and for inodes.
 const SIGNALS: [(DiskName, [Signal; 2]); 2] = [

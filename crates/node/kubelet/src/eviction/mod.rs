@@ -24,16 +24,16 @@ use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
 use offload::Mutex;
 use tokio::sync::watch;
+use pod_rules::eviction::{Condition, EvictionSettings, Signal};
+use local_volumes::local_path::{DeletedVolumes, EvictingDisks};
 
 use self::disks::Devices;
 use self::limits::{exceeded_limit, has_limits};
 use self::rank::{Candidate, ContainerUsage, PodUsage, eviction_message, rank_for_eviction};
 use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate_thresholds};
-use crate::config::eviction::{Condition, EvictionSettings, Signal};
 use crate::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::EVICTED;
-use crate::local_path::{DeletedVolumes, EvictingDisks};
 use crate::metrics::{Kind, Page};
 use crate::pod::{is_critical, uid};
 use crate::stats::{ContainerSample, PodDisks, Stats, StatsError};

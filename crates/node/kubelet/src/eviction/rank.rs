@@ -148,10 +148,10 @@ fn container_request(container: &Container, resource: &str) -> Quantity {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use pod_rules::eviction::{Amount, Signal, Threshold};
 
     use super::super::thresholds::Observation;
     use super::*;
-    use crate::config::eviction::{Amount, Signal, Threshold};
     use crate::pod::{CRITICAL_PRIORITY, is_critical};
 
     fn candidate(name: &str, priority: i32, request: u64, memory: u64) -> Candidate {

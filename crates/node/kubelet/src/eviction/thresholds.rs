@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use small_code::CollectBTree;
-
-use crate::config::eviction::{Condition, EvictionSettings, Signal, Threshold};
+use pod_rules::eviction::{Condition, EvictionSettings, Signal, Threshold};
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {
@@ -101,8 +100,9 @@ pub(crate) fn evaluate_thresholds(
 mod tests {
     use std::time::Duration;
 
+    use pod_rules::eviction::EvictionFields;
+
     use super::*;
-    use crate::config::eviction::EvictionFields;
 
     fn settings(hard: &str, soft: &str, reclaim: &str) -> EvictionSettings {
         let list = |text: &str| -> BTreeMap<String, String> {

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use host::process::Command;
+use managed_runtime::containerd::ctr::ctr_import;
+use managed_runtime::ManagedRuntime;
 
 use crate::config::RuntimeKind;
-use crate::containerd::ctr::ctr_import;
-use crate::managed_runtime::ManagedRuntime;
 use crate::runtime::{Runtime, snapshotter};
 
 /// How archives reach a runtime's image store.

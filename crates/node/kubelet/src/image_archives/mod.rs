@@ -23,10 +23,10 @@ use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
+use node_files::files;
 
 use self::decompress::Compression;
 use crate::events::EventRecorder;
-use crate::files;
 use crate::worker_registry::{Signal, WorkerRegistry};
 
 pub(crate) use self::contents::ArchivedImages;
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_changed_or_truncated_blob_is_found() {
-        let archive = crate::archive::pause_image("amd64").expect("packed");
+        let archive = managed_runtime::archive::pause_image("amd64").expect("packed");
         assert_eq!(damaged_blob(&archive[..]), None);
         let mut entries = tar::Archive::new(&archive[..]);
         let layer = entries.entries().expect("a tar archive").nth(2).expect("a layer").expect("readable");

@@ -14,12 +14,12 @@ use offload::PathExt;
 use offload::fs::{File, TryLockError};
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
+use node_files::files;
+use node_files::paths::agent_dir_in;
 
 use super::separate_layers::LayerLoader;
 use super::{ImageLoader, fingerprint_of, import_archive, read_image_names};
-use crate::files;
 use crate::image_names::full_image_name;
-use crate::paths::agent_dir_in;
 
 const FORMAT: u32 = 1;
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);

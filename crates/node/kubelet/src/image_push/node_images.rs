@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use image_store::parts::{ImageParts, LayerBlob};
 use small_code::spawn_blocking;
+use managed_runtime::choice::RuntimeChoice;
 
 use super::protocol::Progress;
 use super::uploads::Uploads;
@@ -12,7 +13,6 @@ use crate::image_archives::ImageLoader;
 use crate::image_archives::pushed::{LockedRecord, PushedImages};
 use crate::image_archives::separate_layers::LayerLoader;
 use crate::images::gc;
-use crate::managed_runtime::choice::RuntimeChoice;
 use crate::runtime::Runtime;
 
 /// The node's images, while nothing else pushes or imports.

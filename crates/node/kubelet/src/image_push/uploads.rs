@@ -12,8 +12,8 @@ use image_store::Digest;
 use image_store::parts::LayerBlob;
 use offload::PathExt;
 use offload::fs::File;
+use node_files::files;
 
-use crate::files;
 use crate::image_archives::pushed::PushedImages;
 
 /// How long an unfinished upload waits for the next push.

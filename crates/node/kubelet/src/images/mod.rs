@@ -20,16 +20,16 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use offload::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
+use managed_runtime::containerd::additions::Rewrites;
+use offload::keyed_lock::KeyedLock;
 
 use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
-use crate::containerd_config::Rewrites;
 use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
 use crate::events::EventRecorder;
 use crate::image_archives::ArchivedImages;
 use crate::image_names::with_tag;
-use crate::keyed_lock::KeyedLock;
 use crate::lifecycle::{Backoff, Waiting, go_duration};
 use crate::object_cache::ObjectCache;
 use crate::pod::{is_saved_copy, uid};

@@ -6,13 +6,13 @@ use std::time::Duration;
 use cri::messages::{Image, PullImageRequest};
 use host::process::{Command, LinuxRunner, Runner as _};
 use transport::retry::Backoff;
+use managed_runtime::containerd::Layout;
+use managed_runtime::containerd::additions::Rewrites;
+use offload::keyed_lock::KeyedLock;
 
 use super::ImageManager;
 use crate::config::Config;
-use crate::containerd::Layout;
-use crate::containerd_config::Rewrites;
 use crate::credentials::repository_of;
-use crate::keyed_lock::KeyedLock;
 use crate::runtime::Progress;
 
 /// containerd's CRI plugin learns of new names through events.

@@ -8,6 +8,8 @@ use host::cgroup::Groups;
 use host::mount::Mounts;
 use offload::Mutex;
 use traces::{Service, Tracer};
+use offload::keyed_lock::KeyedLock;
+use local_volumes::local_path::{DeletedVolumes, Limits};
 
 use crate::allocation::AllocationManager;
 use crate::cgroups::CgroupManager;
@@ -22,9 +24,7 @@ use crate::image_archives::pushed::PushedImages;
 use crate::image_archives::{ArchivedImages, ImportedNames};
 use crate::images::ImageManager;
 use crate::isolation::IsolationResolver;
-use crate::keyed_lock::KeyedLock;
 use crate::last_day::LastDay;
-use crate::local_path::{DeletedVolumes, Limits};
 use crate::node_info::NodeInfo;
 use crate::numa::Aligner;
 use crate::object_cache::ObjectCache;

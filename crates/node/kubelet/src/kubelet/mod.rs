@@ -19,6 +19,12 @@ use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
+use managed_runtime::supervision::RuntimeSupervisor;
+use managed_runtime::{ManagedRuntime, choice};
+use node_files::paths::{POD_RESOURCES_DIR, Paths};
+use managed_runtime::daemon::DaemonError;
+use host_setup::{host_settings, standard_paths, util_chains};
+use local_volumes::local_path;
 
 use crate::config::Config;
 use crate::cpu_manager::CpuManager;
@@ -28,17 +34,13 @@ use crate::host_ports::HostPortRestorer;
 use crate::image_archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
 use crate::images::gc::ImageGcManager;
 use crate::lifecycle::NodeFacts;
-use crate::managed_runtime::manager::RuntimeSupervisor;
-use crate::managed_runtime::{ManagedRuntime, choice};
 use crate::node::{self, NodeStatusManager};
 use crate::node_info::NodeInfo;
-use crate::paths::{POD_RESOURCES_DIR, Paths};
 use crate::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::plugin_watcher::PluginWatcher;
 use crate::pod_cidrs::{configured_pod_cidrs, watch_pod_cidrs};
 use crate::pod_workers::{self, NodeConditions, SyncLoop};
 use crate::podspec::{ClusterFacts, NodeResources};
-use crate::runtime_daemon::DaemonError;
 use crate::self_test_link::PodSettings;
 use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
@@ -46,10 +48,7 @@ use crate::stats::Stats;
 use crate::topology_manager::load_aligner;
 use crate::volume_sessions::SessionHandler;
 use crate::worker_registry::{Signal, WorkerRegistry};
-use crate::{
-    devices, host_limits, host_settings, local_path, log_rotation, node_shutdown, pod_resources,
-    standard_paths, util_chains,
-};
+use crate::{devices, host_limits, log_rotation, node_shutdown, pod_resources};
 
 pub(crate) use self::managers::Kubelet;
 
@@ -306,13 +305,13 @@ impl Kubelet {
         let paths = self.config.paths();
         let mut written_dirs = vec![paths.pods_dir(), paths.logs_dir()];
         written_dirs.extend(self.config.managed_runtime().map(|kind| match kind {
-            crate::config::RuntimeKind::Builtin => crate::paths::builtin_runtime_dir_in(&paths.data_dir),
+            crate::config::RuntimeKind::Builtin => node_files::paths::builtin_runtime_dir_in(&paths.data_dir),
             crate::config::RuntimeKind::Containerd => paths.agent_dir().join("containerd"),
         }));
 
         // Nodes on one machine may share the log directory. Without an underscore, the name is not taken for a pod's.
         let log_name = format!("skiff-self-test-{:.200}", self.config.node_name);
-        let cni_config_dir = crate::paths::cni_config_dir_in(&self.config.data_dir);
+        let cni_config_dir = node_files::paths::cni_config_dir_in(&self.config.data_dir);
         link.pod_settings.send_replace(Some(PodSettings {
             cgroup_parent: self.groups.self_test(),
             parent_cgroups: [

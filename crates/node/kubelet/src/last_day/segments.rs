@@ -12,8 +12,7 @@ use offload::fs::File;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use small_code::StableSort;
-
-use crate::files;
+use node_files::files;
 
 pub(super) const RETENTION_SECONDS: i64 = 24 * 3600;
 /// A file takes no more records after this time, or at this size.

@@ -49,7 +49,7 @@ async fn ids(records: &Arc<LastDay>, namespace: &str, kind: &str, name: &str) ->
 }
 
 fn files(root: &Path) -> Vec<PathBuf> {
-    crate::files::list(&root.join("agent/last-day")).unwrap()
+    node_files::files::list(&root.join("agent/last-day")).unwrap()
 }
 
 fn contents(root: &Path) -> String {
@@ -309,7 +309,7 @@ async fn format_1_is_read() {
     std::fs::create_dir_all(&directory).unwrap();
     let fixtures =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../testing/e2e/fixtures/node-state/last-day");
-    for file in crate::files::list(&fixtures).unwrap() {
+    for file in node_files::files::list(&fixtures).unwrap() {
         std::fs::copy(&file, directory.join(file.file_name().unwrap())).unwrap();
     }
 

@@ -8,11 +8,11 @@ use cri::messages::{Image, StatusResponse};
 use host::access::{NotExecutable, find_program, is_executable};
 use host::cgroup::Hierarchy;
 use serde_json::Value;
+use managed_runtime::archive::PAUSE_IMAGE;
+use managed_runtime::containerd::programs::runc_shim;
+use host_setup::cni_config::STANDARD_PLUGINS_DIR;
 
-use crate::archive::PAUSE_IMAGE;
 use crate::config::Config;
-use crate::containerd::programs::runc_shim;
-use crate::network::STANDARD_PLUGINS_DIR;
 
 /// Why the node cannot run pods. `status` is the runtime's verbose status, and `imported` whether the first imports of
 /// Skiff's containerd are done.
@@ -123,9 +123,9 @@ fn read_only_cgroups() -> Option<String> {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use managed_runtime::containerd::programs::RUNC_SHIM;
 
     use super::*;
-    use crate::containerd::programs::RUNC_SHIM;
 
     #[test]
     fn the_programs_are_those_of_the_default_handler() {

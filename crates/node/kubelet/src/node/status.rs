@@ -17,10 +17,10 @@ use pod_rules::declared_features;
 use pod_rules::resources::is_extended;
 use serde_json::{Value, json};
 use small_code::{CollectBTree, StableSort};
+use pod_rules::eviction::{Condition, Signal};
 
 use super::{NodeObservation, cloud};
 use crate::config::Config;
-use crate::config::eviction::{Condition, Signal};
 use crate::podspec::NodeResources;
 use crate::self_test_link::Verdict as SelfTest;
 

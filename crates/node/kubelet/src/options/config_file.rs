@@ -10,6 +10,7 @@ use api_client::options::{ConfigFile, Logging, read_text};
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
 use serde::Deserialize;
+use node_files::paths::POD_LOGS;
 
 use super::values::{
     Bounded, CgroupName, Interval, override_with, parse_optional_duration, parse_size, parse_socket,
@@ -17,7 +18,6 @@ use super::values::{
 use crate::config::SwapBehavior;
 use crate::config::shutdown::{PriorityGracePeriod, ShutdownFields, ShutdownSettings};
 use crate::config::topology_manager::{Policy, Scope};
-use crate::paths::POD_LOGS;
 
 /// The honoured fields of KubeletConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]

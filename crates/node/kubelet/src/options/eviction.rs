@@ -8,10 +8,10 @@ use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
 use small_code::CollectBTree;
+use pod_rules::eviction::{EvictionFields, EvictionSettings};
 
 use super::config_file::KubeletConfiguration;
 use super::values::{parse_duration_field, parse_optional_duration};
-use crate::config::eviction::{EvictionFields, EvictionSettings};
 use crate::config::image_gc::ImageSettings;
 
 /// A name and a value, as in `memory.available<100Mi`.
@@ -175,7 +175,7 @@ fn split_pair(text: &str, separator: char) -> Result<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::eviction::Signal;
+    use pod_rules::eviction::Signal;
     use clap::Parser;
 
     use super::*;

@@ -6,8 +6,7 @@ use anyhow::{Result, bail};
 use clap::Args;
 use image_store::program::ImageSources;
 use offload::PathExt;
-
-use crate::containerd_config::ContainerdAdditions;
+use managed_runtime::containerd::additions::ContainerdAdditions;
 
 const DEFAULT_REGISTRIES: &str = "/etc/skiff/registries.yaml";
 

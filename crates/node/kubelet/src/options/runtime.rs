@@ -3,9 +3,9 @@
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use host::containers::installed;
+use managed_runtime::choice;
 
 use crate::config::{Config, RuntimeHandler, RuntimeKind};
-use crate::managed_runtime::choice;
 
 /// The container runtime flags of a node.
 #[derive(Args, Clone, Debug)]
@@ -163,9 +163,9 @@ fn parse_handler(text: &str) -> Result<RuntimeHandler> {
 #[cfg(test)]
 mod tests {
     use clap::FromArgMatches as _;
+    use managed_runtime::containerd::additions::ContainerdAdditions;
 
     use super::*;
-    use crate::containerd_config::ContainerdAdditions;
 
     fn apply(line: &str, config: &mut Config) -> Result<()> {
         let command = RuntimeFlags::augment_args(clap::Command::new("skiff").no_binary_name(true));

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use api_client::rate_limit::Rate;
+use pod_rules::eviction::{EvictionFields, EvictionSettings, Signal};
 
 use super::KubeletArgs;
 use crate::Config;
-use crate::config::eviction::{EvictionFields, EvictionSettings, Signal};
 use crate::config::{Reserved, SwapBehavior, Timing};
 
 const HEAD: &str = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\n";

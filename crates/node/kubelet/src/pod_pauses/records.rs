@@ -7,10 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Freezer;
-
-use crate::files;
-use crate::io_error::NodeIoError;
-use crate::paths::agent_dir_in;
+use node_files::files;
+use node_files::io_error::NodeIoError;
+use node_files::paths::agent_dir_in;
 
 fn directory(data_dir: &Path) -> PathBuf {
     agent_dir_in(data_dir).join("paused-pods")

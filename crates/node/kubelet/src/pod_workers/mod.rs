@@ -258,8 +258,8 @@ impl PodWorker {
     fn unreachable_sandbox(&self, runtime: &RuntimePod) -> Option<String> {
         let sandbox = runtime.ready_sandbox()?;
         let paths = &self.deps.setup.paths;
-        let config_dir = crate::paths::cni_config_dir_in(&paths.data_dir);
-        let is_outdated = crate::network::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
+        let config_dir = node_files::paths::cni_config_dir_in(&paths.data_dir);
+        let is_outdated = host_setup::cni_config::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
         let is_cut_off = self.deps.cut_off_sandboxes.lock().contains(&sandbox.id);
         (is_outdated || is_cut_off).then(|| sandbox.id.clone())
     }

@@ -6,16 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use api_client::events::EventType;
-
 use futures::FutureExt as _;
 use host::cgroup::Limits;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
+use node_files::io_error::NodeIoError;
 
 use super::PodWorker;
-use crate::io_error::NodeIoError;
 use crate::isolation::IsolationError;
 use crate::lifecycle::resize::limits_before_restart;
 use crate::lifecycle::restart_all::{awaits_restart, starting_round};

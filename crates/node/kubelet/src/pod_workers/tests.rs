@@ -7,10 +7,10 @@ use api_client::Context;
 use api_machinery::clock::Clock;
 use host::cgroup::{Driver, Freezer, Groups, Hierarchy};
 use serde_json::{Value, json};
+use pod_rules::eviction::Condition;
 
 use super::*;
 use crate::config::Config;
-use crate::config::eviction::Condition;
 use crate::eviction::Conditions;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;

@@ -19,10 +19,10 @@ use offload::fs::File;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 use tokio_util::task::TaskTracker;
+use host_setup::cni_config::{self, BRIDGE};
+use node_files::paths::{Paths, cni_config_dir_in};
 
 use self::rules::{Owners, TABLE};
-use crate::network::{self, BRIDGE};
-use crate::paths::{Paths, cni_config_dir_in};
 use crate::runtime::Runtime;
 
 /// How long to wait after the tables were restored, or could not be.
@@ -90,11 +90,11 @@ impl PortGuard {
     pub async fn bind(&self, sandbox: &str, ips: &[String]) -> Result<()> {
         if self.is_bound(sandbox).await
             || self.unbound.lock().contains(sandbox)
-            || !ips.iter().any(|ip| network::is_allocated(ip, &self.paths.ipam_dir()))
+            || !ips.iter().any(|ip| cni_config::is_allocated(ip, &self.paths.ipam_dir()))
         {
             return Ok(());
         }
-        let subnets = network::configured_subnets(&cni_config_dir_in(&self.paths.data_dir));
+        let subnets = cni_config::configured_subnets(&cni_config_dir_in(&self.paths.data_dir));
         if subnets.is_empty() {
             return Ok(());
         }
@@ -254,6 +254,6 @@ async fn describe_sandbox(runtime: &dyn Runtime, sandbox: &str) -> Result<Option
 
 fn open_described_namespace(description: Option<String>) -> Result<File> {
     let details: Value = serde_json::from_str(&description.context("the runtime describes no sandbox")?)?;
-    let path = network::namespace_of_sandbox(&details)?;
+    let path = cni_config::namespace_of_sandbox(&details)?;
     File::open(&path).with_context(|| format!("cannot open the sandbox's network namespace {path}"))
 }

@@ -89,7 +89,7 @@ fn veth_pair_of_cni_result(info: &str) -> Option<VethPair> {
 
 /// Finds the pair through the sandbox's network namespace. `ip` comes in one package with `tc`.
 async fn veth_pair_of_namespace(info: &str) -> anyhow::Result<VethPair> {
-    let namespace = crate::network::namespace_of_sandbox(&serde_json::from_str(info)?)?;
+    let namespace = host_setup::cni_config::namespace_of_sandbox(&serde_json::from_str(info)?)?;
 
     let arguments = [&format!("--net={namespace}"), "ip", "-json", "link", "show", POD_INTERFACE];
     let pod_links: Value = serde_json::from_slice(&host::process::run("nsenter", &arguments).await?.stdout)?;

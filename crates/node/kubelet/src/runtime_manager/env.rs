@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use api_client::informer::Informer;
 use k8s_openapi::api::core::v1::{ConfigMap, Container, Pod, Secret, Service};
+use node_files::paths::Paths;
 
 use super::StartRequest;
 use crate::node_info::NodeInfo;
 use crate::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, referenced_objects};
-use crate::paths::Paths;
 use crate::pod::{is_mirror, namespace, uid};
 use crate::podspec::{ConfigError, EnvSources, environment};
 use crate::runtime::Runtime;

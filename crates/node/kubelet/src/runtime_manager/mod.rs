@@ -20,6 +20,9 @@ use anyhow::anyhow;
 use api_client::events::EventType;
 use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
 use k8s_openapi::api::core::v1::Pod;
+use node_files::paths::Paths;
+use host_setup::standard_paths::cni::CniDirectories;
+use node_files::files;
 
 use crate::cgroups::CgroupManager;
 use crate::cpu_manager::CpuManager;
@@ -33,7 +36,6 @@ use crate::log_links::log_directory;
 use crate::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::network_gate::NetworkGate;
 use crate::node_info::NodeInfo;
-use crate::paths::Paths;
 use crate::pod::uid;
 use crate::pod_pauses::PodPauser;
 use crate::podspec::{
@@ -43,9 +45,8 @@ use crate::podspec::{
 use crate::port_guard::PortGuard;
 use crate::runtime::Runtime;
 use crate::runtime_class::RuntimeClassManager;
-use crate::standard_paths::cni::CniDirectories;
 use crate::volumes::{VolumeManager, termination_file};
-use crate::{files, log_rotation};
+use crate::log_rotation;
 
 pub(crate) use self::env::EnvResolver;
 pub(crate) use self::hooks::run as run_hook;

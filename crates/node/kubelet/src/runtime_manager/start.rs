@@ -6,6 +6,7 @@ use api_client::events::EventType;
 use cri::messages::{ContainerConfig, CreateContainerRequest, Image, Int64Value};
 use host::containers::seccomp::FIXED_ATTRIBUTES_ANNOTATION;
 use k8s_openapi::api::core::v1::{Container, Pod};
+use node_files::files;
 
 use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
 use crate::devices::CdiUse;
@@ -18,7 +19,7 @@ use crate::podspec::{
     verify_run_as_non_root,
 };
 use crate::volumes::MountParts;
-use crate::{files, log_links};
+use crate::log_links;
 
 pub(crate) struct StartRequest {
     pub name: String,

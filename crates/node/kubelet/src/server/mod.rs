@@ -42,13 +42,13 @@ use transport::reservation::Listener;
 use transport::sever::{Severable, Severer};
 use transport::tls::TlsOptions;
 use trust::ClientChain;
+use local_volumes::local_path::DeletedVolumes;
 
 use self::access::{Authorizer, Permission};
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
 use crate::eviction::EvictionCounts;
 use crate::lifecycle::reported_status;
-use crate::local_path::DeletedVolumes;
 use crate::log_reader::{self, LogFile, LogOptions, LogSource};
 use crate::pod::{find_container, is_mirror, is_terminal};
 use crate::probes::ProbeCounts;

@@ -37,7 +37,7 @@ pub(super) async fn list(server: &ServerState, namespace: &str, name: &str) -> R
     let sandbox = sandboxes.iter().find(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
     let details = server.runtime.sandbox_info(&sandbox.context("the pod is not running")?.id).await?;
     let details: Value = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;
-    let network = File::open(crate::network::namespace_of_sandbox(&details)?)?;
+    let network = File::open(host_setup::cni_config::namespace_of_sandbox(&details)?)?;
 
     let items =
         tokio::task::spawn_blocking(move || host::links::in_namespace(&network, read_tables)).await???;

@@ -52,7 +52,7 @@ fn without_position(error: &serde_json::Error) -> String {
 pub(crate) fn list(path: &Path) -> std::io::Result<Vec<(PathBuf, offload::fs::Metadata)>> {
     let mut files = vec![path.to_owned()];
     if !path.is_regular_file() {
-        files = crate::files::list(path)?;
+        files = node_files::files::list(path)?;
         files.retain(|file| !file.file_name().unwrap_or_default().as_encoded_bytes().starts_with(b"."));
     }
 

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use offload::PathExt;
 use pod_rules::volumes::annotation;
 use serde::{Deserialize, Serialize};
+use node_files::files;
+use node_files::paths::{Paths, agent_dir_in};
 
 use super::VolumeManager;
-use crate::files;
-use crate::paths::{Paths, agent_dir_in};
 use crate::pod::uid;
 
 const VERSION: u32 = 1;

@@ -7,9 +7,9 @@ use anyhow::bail;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use offload::PathExt;
+use node_files::io_error::NodeIoError;
 
 use super::VolumeManager;
-use crate::io_error::NodeIoError;
 use crate::podspec::{huge_pages, pod_limits};
 use crate::volume_ownership;
 

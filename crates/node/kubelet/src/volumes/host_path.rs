@@ -152,7 +152,7 @@ impl VolumeManager {
 
         let path_type = source.type_.as_deref().unwrap_or_default();
         let is_of_kubelet =
-            path.starts_with(self.paths.agent_dir()) || path.starts_with(crate::paths::UPSTREAM_ROOT);
+            path.starts_with(self.paths.agent_dir()) || path.starts_with(node_files::paths::UPSTREAM_ROOT);
         if is_volatile(path) || is_of_kubelet || is_mounted_bidirectionally(pod, volume) {
             return create_or_check(path, path_type);
         }

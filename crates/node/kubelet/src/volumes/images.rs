@@ -6,9 +6,9 @@ use std::path::Path;
 
 use cri::messages::{Image, ImageSpec, PodSandboxConfig};
 use k8s_openapi::api::core::v1::{Container, Pod, Volume};
+use node_files::files;
 
 use super::{VolumeManager, volume_dir};
-use crate::files;
 use crate::images::ImageRequest;
 use crate::lifecycle::Waiting;
 use crate::pod::{spec, uid};

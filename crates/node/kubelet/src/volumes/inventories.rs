@@ -8,10 +8,11 @@ use std::time::Duration;
 use offload::{Mutex, PathExt};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
+use node_files::paths::Paths;
+use node_files::files;
+use local_volumes::volume_inventory;
 
 use super::claim_records::{CLAIMS_DIR, ClaimRecord};
-use crate::paths::Paths;
-use crate::{files, volume_inventory};
 
 const INTERVAL: Duration = Duration::from_mins(1);
 /// After this time a refresh goes on by itself. An old inventory only notices less.

@@ -19,6 +19,8 @@ use pod_rules::status::has_had_containers;
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, DATA_MISSING, INITIALIZED, Loss};
 use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
+use local_volumes::volume_inventory::{self, Comparison};
+use local_volumes::local_path;
 
 use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
@@ -29,8 +31,7 @@ use super::replaced_directory::{
 use super::{VolumeError, VolumeManager, host_path};
 use crate::api::with_request_timeout;
 use crate::pod::{full_name, uid};
-use crate::volume_inventory::{self, Comparison};
-use crate::{filesystems, local_path};
+use crate::filesystems;
 
 /// How a volume that may be set up was found.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -345,7 +346,7 @@ impl VolumeManager {
         self.update_conditions(pod, bound, path, found).await?;
         volume_inventory::accept(&self.paths, path);
         if marker.is_present() {
-            crate::files::remove_file(&marker)?;
+            node_files::files::remove_file(&marker)?;
         }
         Ok(())
     }

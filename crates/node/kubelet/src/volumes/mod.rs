@@ -37,6 +37,10 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use offload::PathExt;
 use small_code::CollectBTree;
 use tokio::time::Instant;
+use node_files::io_error::NodeIoError;
+use offload::keyed_lock::KeyedLock;
+use node_files::paths::{Paths, clean_path, resolve_kubelet_path};
+use host_setup::standard_paths::cni::CniDirectories;
 
 use self::empty_dir::Medium;
 use self::nested_mounts::NestedMounts;
@@ -44,13 +48,9 @@ use self::payload::Files;
 use crate::csi::{self, CsiManager};
 use crate::events::EventRecorder;
 use crate::images::ImageManager;
-use crate::io_error::NodeIoError;
-use crate::keyed_lock::KeyedLock;
 use crate::node_info::NodeInfo;
-use crate::paths::{Paths, clean_path, resolve_kubelet_path};
 use crate::pod::{uid, used_volumes};
 use crate::runtime::Runtime;
-use crate::standard_paths::cni::CniDirectories;
 use crate::volume_ownership;
 
 pub use claim_records::host_volumes_of_pods;
@@ -115,7 +115,7 @@ pub(crate) struct VolumeManager {
     pub device_mounts: KeyedLock<String>,
     pub csi: Arc<CsiManager>,
     pub projector: Arc<Projector>,
-    pub path_prober: crate::hung_paths::PathProber,
+    pub path_prober: local_volumes::hung_paths::PathProber,
     pub states: states::VolumeStates,
 }
 

@@ -232,11 +232,11 @@ impl VolumeManager {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
-            if crate::local_path::is_in_storage_dir(&self.paths, path) || self.paths.is_node_path_volume(path)
+            if local_volumes::local_path::is_in_storage_dir(&self.paths, path) || self.paths.is_node_path_volume(path)
             {
                 return Ok(true);
             }
-            return crate::local_path::is_pattern_directory(&self.paths, path)
+            return local_volumes::local_path::is_pattern_directory(&self.paths, path)
                 .map_err(ConfigError::caused_by);
         }
 

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
+use node_files::paths::clean_path;
 
 use super::payload::Files;
-use crate::paths::clean_path;
 use crate::pod::{all_containers, ephemeral_containers};
 
 /// By volume name, the mount points directly below the volume's mounts, relative to its root.

@@ -16,14 +16,14 @@ use k8s_openapi::api::core::v1::{
 use offload::PathExt;
 use pod_rules::volume_data::{self, INITIALIZED};
 use pod_rules::volumes;
+use local_volumes::local_path;
+use node_files::paths::Paths;
 
 use super::claim_records::ClaimRecord;
 use super::replaced_directory::{birth_time, recorded_birth};
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
 use crate::api::with_request_timeout;
 use crate::csi::{self, PublishError};
-use crate::local_path;
-use crate::paths::Paths;
 use crate::pod::{all_containers, name, namespace, uid};
 use crate::podspec::ConfigError;
 
@@ -147,7 +147,7 @@ impl VolumeManager {
                 *plugin = Some(plugin_name(self.csi.driver_at(&target).as_deref(), is_nfs));
                 return Ok(());
             }
-            crate::files::remove_file(&link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
+            node_files::files::remove_file(&link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
 
         let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };
@@ -328,7 +328,7 @@ impl VolumeManager {
             if is_intact && !self.has_lost_size_limit(pod, volume, &target).map_err(ConfigError::caused_by)? {
                 return Ok(());
             }
-            crate::files::remove_file(&link).map_err(ConfigError::caused_by)?;
+            node_files::files::remove_file(&link).map_err(ConfigError::caused_by)?;
         }
 
         let _set_up = self.set_ups.lock(uid(pod).to_owned()).await;

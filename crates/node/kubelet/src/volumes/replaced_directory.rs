@@ -1,7 +1,7 @@
 //! Notices a volume's directory that has been replaced by one that lacks files, as an interrupted copy to another disk leaves it.
 //!
 //! A directory is known by its birth time, which a rename and a remount keep, and which no copy can set. So a pod may empty its
-//! volume, and a complete copy is accepted by itself. The node's [`crate::volume_inventory`] shows a partial copy. That may be old,
+//! volume, and a complete copy is accepted by itself. The node's [`local_volumes::volume_inventory`] shows a partial copy. That may be old,
 //! or lost with the disk, so the PVC has the birth time too, which shows a copy without any file.
 
 use std::collections::VecDeque;
@@ -16,8 +16,7 @@ use offload::PathExt;
 use offload::fs::DirEntry;
 use pod_rules::volume_data::{self, INITIALIZED};
 use serde_json::{Value, json};
-
-use crate::volume_inventory::Comparison;
+use local_volumes::volume_inventory::Comparison;
 
 /// With more directories than this before the first file, a tree counts as one without files.
 const MAX_DIRECTORIES: usize = 100_000;

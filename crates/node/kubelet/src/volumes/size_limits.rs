@@ -7,10 +7,10 @@ use anyhow::Result;
 use host::project_quota;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use pod_rules::local_path::is_size_enforced;
+use local_volumes::local_path;
 
 use super::VolumeManager;
 use super::claim_records::ClaimRecord;
-use crate::local_path;
 use crate::pod::{uid, used_volumes};
 
 impl VolumeManager {

@@ -13,10 +13,10 @@ use api_client::events::EventType;
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use offload::PathExt;
+use node_files::paths::UPSTREAM_ROOT;
 
 use super::claim_records::ClaimRecord;
 use super::{VolumeManager, local, nfs, pvc, run_blocking};
-use crate::paths::UPSTREAM_ROOT;
 use crate::pod::{uid, used_volumes};
 
 impl VolumeManager {

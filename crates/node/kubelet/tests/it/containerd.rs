@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use cri::messages::*;
 use host::process::LinuxRunner;
-use kubelet::containerd::Containerd;
-use kubelet::managed_runtime::ManagedRuntime;
+use managed_runtime::containerd::Containerd;
+use managed_runtime::ManagedRuntime;
 use supervisor::{Reports, State, Supervisor};
 use tokio_util::sync::CancellationToken;
 

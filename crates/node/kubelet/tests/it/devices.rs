@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use grpc::{Connection, Service};
 use kubelet::config::RuntimeKind;
-use kubelet::containerd_config::ContainerdAdditions;
+use managed_runtime::containerd::additions::ContainerdAdditions;
 use kubelet::csi::messages::PluginInfo;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;

@@ -7,7 +7,7 @@ use api_client::Context;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use kubelet::Config;
-use kubelet::archive::{Content, Image, ImageFile};
+use managed_runtime::archive::{Content, Image, ImageFile};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -220,7 +220,7 @@ fn a_runtime_restart_loses_no_pod() {
             assert!(refusal.contains("has containers. Run `skiff stop"), "{refusal}");
 
             // The same daemon as an external runtime, which the kubelet does not restart.
-            let runtime = kubelet::managed_runtime::lookup::daemon_of(machine.config.runtime_kind, &data);
+            let runtime = managed_runtime::lookup::daemon_of(machine.config.runtime_kind, &data);
             machine.config.runtime_endpoint = Some(runtime.socket.clone());
             machine.start();
             machine.node_ready(true).await;
@@ -267,7 +267,7 @@ fn containerd_1_7_works_as_our_own_and_as_an_external_runtime() {
             assert!(version.runtime_version.starts_with("1.7."), "{version:?}");
             machine.stop().await;
 
-            let layout = kubelet::containerd::Layout::under(&data);
+            let layout = managed_runtime::containerd::Layout::under(&data);
             let network = layout.cni_config.join("10-skiff.conflist");
             std::fs::remove_file(&network).expect("it was written");
             std::fs::write(data.join("agent/images/later.tar"), busybox("test.local/later:1"))

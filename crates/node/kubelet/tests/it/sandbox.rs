@@ -101,7 +101,7 @@ fn found(program: &str) -> bool {
 fn prepare() {
     run("mount", &["--make-rprivate", "/"]);
     run("mount", &["-t", "tmpfs", "tmpfs", "/run"]);
-    let cni_directory = kubelet::network::STANDARD_CONFIG_DIR;
+    let cni_directory = host_setup::cni_config::STANDARD_CONFIG_DIR;
     std::fs::create_dir_all(cni_directory).expect("a mount point");
     run("mount", &["-t", "tmpfs", "tmpfs", cni_directory]);
     run("ip", &["link", "set", "lo", "up"]);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use host::mount::{LinuxMounts, Mounts, bind_beneath};
-use kubelet::containerd::Layout;
+use managed_runtime::containerd::Layout;
 use offload::PathExt;
 use serde_json::json;
 

@@ -10,9 +10,9 @@ use api_machinery::terminal::escape;
 use clap::Args;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use kubelet::config::RuntimeKind;
-use kubelet::containerd::Layout;
-use kubelet::managed_runtime::choice::RuntimeChoice;
-use kubelet::managed_runtime::lookup::daemon_of;
+use managed_runtime::containerd::Layout;
+use managed_runtime::choice::RuntimeChoice;
+use managed_runtime::lookup::daemon_of;
 use offload::PathExt;
 use offload::fs::{File, Metadata};
 

@@ -62,7 +62,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     flags.network_policy.start(&mut components, context.clone(), name, None, FilteredBridges::All).await?;
     let families = [host::ip_family::IpFamily::of(address)].into();
     let firewall =
-        firewall::Config { bridge: kubelet::network::BRIDGE, families, services: vec![], dns: vec![] };
+        firewall::Config { bridge: host_setup::cni_config::BRIDGE, families, services: vec![], dns: vec![] };
     let firewall = firewall::run(context.clone(), firewall, None);
     components.spawn_boxed(async move { firewall.await.context("firewall") });
     let network = pod_network::run(context.clone(), node_client, config);

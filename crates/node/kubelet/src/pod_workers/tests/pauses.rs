@@ -40,7 +40,7 @@ impl Node {
     }
 
     fn pause_records(&self) -> usize {
-        crate::files::list(&self._data.path().join("agent/paused-pods")).expect("listed").len()
+        node_files::files::list(&self._data.path().join("agent/paused-pods")).expect("listed").len()
     }
 }
 

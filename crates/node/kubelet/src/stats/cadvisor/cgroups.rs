@@ -6,9 +6,9 @@ use std::io;
 use host::cgroup::{Details, Hierarchy, Io, Usage};
 use host::network::LinkStats;
 use jiff::Timestamp;
+use managed_runtime::archive::PAUSE_IMAGE;
 
 use super::processes::OpenFiles;
-use crate::archive::PAUSE_IMAGE;
 use crate::podspec::PodCgroupNames;
 use crate::stats::summary::is_virtual_interface;
 use crate::stats::{PodSample, Sample};

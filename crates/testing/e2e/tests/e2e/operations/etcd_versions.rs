@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use kubelet::archive::{Content, Image, ImageFile};
+use managed_runtime::archive::{Content, Image, ImageFile};
 
 use crate::harness::machine::{Cluster, Form, repository, require_files};
 use crate::setup::procedures::{Host, follow};

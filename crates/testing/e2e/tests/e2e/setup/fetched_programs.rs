@@ -1,6 +1,6 @@
 //! etcd and kubectl from images, on a machine that has neither.
 
-use kubelet::archive::{Content, Image, ImageFile};
+use managed_runtime::archive::{Content, Image, ImageFile};
 
 use crate::harness::machine::{Cluster, Form, NODE, binary, repository, until};
 use crate::node::registries::start_registry;

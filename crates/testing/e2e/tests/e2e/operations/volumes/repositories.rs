@@ -1,6 +1,6 @@
 //! The schedule, S3, a repository that is full or lost, and a machine without restic.
 
-use kubelet::archive::{Content, Image, ImageFile};
+use managed_runtime::archive::{Content, Image, ImageFile};
 
 use super::{COUNTER, DIRECTORY, REPOSITORY, SERVER, claim, deployment, network};
 use crate::setup::procedures::Host;

@@ -7,7 +7,7 @@ use cri::messages::{
     ProfileType, RemoveImageRequest, SecurityProfile, StartContainerRequest,
 };
 use managed_runtime::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 use pod_rules::node_problems::{CONTAINER_PROBLEM, PODS_CANNOT_START};
 use preflight::Runtime;
 

@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 
 use host::cgroup::Freezer;
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 use pod_rules::node_problems::{CONTAINER_PROBLEM, PODS_CANNOT_START};
 
 use crate::components::failed_read;

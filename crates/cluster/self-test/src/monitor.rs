@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use host::cgroup::Freezer;
 use kubelet::pod_evidence::Blame;
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 use preflight::Runtime;
 use small_code::SpawnBoxed;
 use tokio::time::{Instant, timeout};

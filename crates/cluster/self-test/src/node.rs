@@ -8,7 +8,7 @@ use api_client::Context;
 use cri::messages::{ContainerState, ListContainersRequest, StringMap};
 use kube_proxy::status::ProxyHealth;
 use kube_proxy::test_service::TestService;
-use kubelet::self_test_link::SelfTestLink;
+use kubelet::config::self_test_link::SelfTestLink;
 use network_policy::SelfTestAccess;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result};
 use cri::messages::Mount;
 use host::mount::{LinuxMounts, Mounts};
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 
 /// The container's log, in the pod's log directory.
 pub const LOG: &str = "0.log";

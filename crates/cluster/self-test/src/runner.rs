@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join;
-use kubelet::self_test_link::{PodSettings, Verdict};
+use kubelet::config::self_test_link::{PodSettings, Verdict};
 use offload::PathExt;
 use pod_rules::node_problems::{self, PACKET_RULES_PROBLEM, PODS_CANNOT_START};
 use preflight::{Runtime, Status};

@@ -10,7 +10,7 @@ use cri::messages::{
     RunPodSandboxRequest, StopPodSandboxRequest,
 };
 use host::cgroup::Limits;
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 use tokio::time::{Instant, sleep};
 
 use crate::node::{TestedNode, test_labels};

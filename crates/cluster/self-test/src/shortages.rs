@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use cri::messages::{ListPodSandboxRequest, PodSandboxStatusRequest};
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 
 use crate::node::TestedNode;
 

@@ -12,7 +12,7 @@ use futures::future::join_all;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube_proxy::test_service::{TestRoute, TestService};
-use kubelet::self_test_link::PodSettings;
+use kubelet::config::self_test_link::PodSettings;
 use offload::fs::File;
 use pod_rules::node_problems::{POD_NETWORK_PROBLEM, PODS_CANNOT_START};
 use serde_json::Value;

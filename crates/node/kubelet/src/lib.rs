@@ -26,88 +26,40 @@
 //! 7. `kubelet`, which constructs and starts all of these, `options`, which turns flags into a [`Config`], and
 //!    `images_command`.
 
-mod admission;
-mod allocation;
-mod api;
-mod cgroups;
-mod clock_steps;
-mod cloud_disks;
+mod commands;
+mod pods;
+mod containers;
+mod resources;
+mod shared;
+mod rules;
 pub mod config;
-mod cpu_manager;
-mod cpu_set;
-pub mod credentials;
-pub mod csi;
-pub mod devices;
-pub mod dra;
-mod events;
-mod eviction;
-mod external_runtime;
-mod filesystems;
-mod host_limits;
-mod host_ports;
-pub mod host_shutdown;
-mod image_archives;
-mod image_names;
-pub mod image_push;
 mod images;
-pub mod images_command;
-mod isolation;
 mod kubelet;
-mod last_day;
-mod lifecycle;
-mod log_links;
-mod log_reader;
-mod log_rotation;
-mod metrics;
-mod migrations;
-pub mod network_gate;
 mod node;
-mod node_info;
-pub mod node_runtime;
-mod node_shutdown;
-mod numa;
-mod object_cache;
 pub mod options;
-mod pleg;
-mod plugin_watcher;
-mod pod;
-mod pod_bridge;
-mod pod_certificates;
-mod pod_cidrs;
-pub mod pod_evidence;
-pub mod pod_inputs;
-mod pod_ips;
-mod pod_pauses;
-mod pod_resources;
-mod pod_setup;
-mod pod_workers;
-pub mod podspec;
-mod port_guard;
-mod probes;
-mod runtime;
-mod runtime_class;
-mod runtime_manager;
-pub mod self_test_link;
 mod server;
-mod static_pods;
-mod stats;
-mod status_manager;
-mod tokens;
-mod topology_manager;
-mod user_namespaces;
-mod volume_ownership;
-pub mod volume_sessions;
 mod volumes;
-mod worker_registry;
 
 #[cfg(test)]
 #[path = "../tests/it/api.rs"]
 #[expect(dead_code, reason = "shared with the integration tests, which use the rest")]
 mod fake_api;
 
+pub use commands::node_runtime;
+pub use commands::images as images_command;
+pub use pods::inputs as pod_inputs;
+pub use containers::host_shutdown;
+pub use volumes::sessions as volume_sessions;
+pub use volumes::csi;
+pub use resources::dra;
+pub use resources::devices;
+pub use images::push as image_push;
+pub use images::credentials;
+pub use rules::pod_evidence;
+pub use rules::podspec;
 pub use config::Config;
 
 pub use kubelet::{Error, check_host, run, run_with_volume_sessions};
-pub use pod_pauses::thaw_paused_pods;
+pub use volumes::pod_pauses::thaw_paused_pods;
 pub use server::ServerError;
 pub use volumes::host_volumes_of_pods;

@@ -10,7 +10,7 @@ use clap::Args;
 use futures::future::BoxFuture;
 use host::network::FilteredBridges;
 use k8s_openapi::api::core::v1::Pod;
-use kubelet::network_gate::NetworkGate;
+use kubelet::config::network_gate::NetworkGate;
 use network_policy::{BRIDGE_SYSCTLS, Config, Controller, SelfTestAccess, StartGate};
 use small_code::SpawnBoxedInSet;
 use tokio::task::JoinSet;

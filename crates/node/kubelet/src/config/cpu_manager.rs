@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use api_machinery::go_text::parse_bool;
 
-use crate::cpu_set::CpuSet;
+use crate::rules::cpu_set::CpuSet;
 
 const FULL_CORES: &str = "full-pcpus-only";
 const ACROSS_NUMA: &str = "distribute-cpus-across-numa";
@@ -97,7 +97,7 @@ impl CpuManagerSettings {
                 STRICT_RESERVATION: enabled(options.strict_reservation),
                 BY_CACHE: enabled(options.align_by_cache),
             },
-            "cpuManagerReconcilePeriod": crate::lifecycle::go_duration(self.reconcile_period),
+            "cpuManagerReconcilePeriod": crate::rules::lifecycle::go_duration(self.reconcile_period),
             "reservedSystemCPUs": self.reserved_cpus,
         })
     }

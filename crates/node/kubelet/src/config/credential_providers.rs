@@ -12,7 +12,7 @@ use serde::Deserialize;
 use serde_json::json;
 use small_code::CollectBTree;
 
-use crate::lifecycle::go_duration;
+use crate::rules::lifecycle::go_duration;
 
 /// The supported API versions. They are identical, except that only the first has service account fields.
 pub(crate) const VERSIONS: [&str; 3] = [

@@ -1,5 +1,9 @@
 //! The kubelet's configuration.
+//!
+//! It also has the hooks by which other components of the agent take part. It knows no flag and no manager.
 
+pub mod self_test_link;
+pub mod network_gate;
 pub mod cpu_manager;
 pub(crate) mod credential_providers;
 mod endpoints;
@@ -25,13 +29,13 @@ use node_files::paths::{Paths, builtin_runtime_dir_in};
 use self::cpu_manager::CpuManagerSettings;
 use self::image_gc::ImageSettings;
 use self::topology_manager::TopologySettings;
-use crate::podspec::PodCgroupNames;
+use crate::rules::podspec::PodCgroupNames;
 
 pub use self::credential_providers::{Provider, ProviderConfiguration};
 pub use self::endpoints::{EnabledEndpoints, LocalListeners};
 pub use self::machine::{Enforcement, Reserved, SwapBehavior};
 pub use self::timing::Timing;
-pub use crate::cpu_set::CpuSet;
+pub use crate::rules::cpu_set::CpuSet;
 pub use host_setup::host_settings::HostSettings;
 pub use managed_runtime::settings::{BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind};
 
@@ -113,7 +117,7 @@ pub struct Config {
     /// Why the pod network cannot carry traffic at present. The node is not Ready meanwhile.
     pub network_problem: Option<tokio::sync::watch::Receiver<Option<String>>>,
     /// The self-test of the node, if it runs in this process.
-    pub self_test: Option<crate::self_test_link::SelfTestLink>,
+    pub self_test: Option<crate::config::self_test_link::SelfTestLink>,
     /// Is told if the container runtime keeps failing.
     pub process_reports: supervisor::Reports,
     /// The directory of CNI plugins.
@@ -169,7 +173,7 @@ pub struct Config {
     /// Validates a static pod as the API server would.
     pub validate_pod: fn(serde_json::Value) -> Result<(), String>,
     /// What containers wait for once their sandbox has an address.
-    pub network_gate: Option<Arc<dyn crate::network_gate::NetworkGate>>,
+    pub network_gate: Option<Arc<dyn crate::config::network_gate::NetworkGate>>,
     /// A cloud controller manager initializes the node and sets its addresses. Until then the node is tainted.
     pub external_cloud: bool,
     /// An agent's `clientCAFile`, which its server trusts besides the cluster's CA.
@@ -415,7 +419,7 @@ impl Config {
     /// The hardening settings and limits. Unset ones are null.
     fn limits_to_configz(&self) -> serde_json::Value {
         let timing = &self.timing;
-        let time = crate::lifecycle::go_duration;
+        let time = crate::rules::lifecycle::go_duration;
         serde_json::json!({
             "readOnlyPort": 0,
             "enableSystemLogQuery": self.endpoints.log_query,

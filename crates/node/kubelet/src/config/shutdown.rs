@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use small_code::StableSort;
 use pod_rules::eviction::InvalidField;
 
-use crate::pod::{CRITICAL_PRIORITY, spec};
+use crate::rules::pod::{CRITICAL_PRIORITY, spec};
 
 /// The grace period of pods at or above a priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -16,11 +16,11 @@ use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::config::image_gc::ImageSettings;
-use crate::events::EventRecorder;
-use crate::image_archives::ImportedNames;
-use crate::image_archives::pushed::PushedImages;
-use crate::metrics::IMAGES_COLLECTED;
-use crate::runtime::Runtime;
+use crate::shared::events::EventRecorder;
+use crate::images::archives::ImportedNames;
+use crate::images::archives::pushed::PushedImages;
+use crate::shared::metrics::IMAGES_COLLECTED;
+use crate::shared::runtime::Runtime;
 
 const GC_INTERVAL: Duration = Duration::from_secs(300);
 
@@ -256,7 +256,7 @@ mod tests {
     use cri::messages::{ContainerConfig, CreateContainerRequest, ImageSpec, Mount};
 
     use super::*;
-    use crate::runtime::fake::FakeRuntime;
+    use crate::shared::runtime::fake::FakeRuntime;
 
     fn image(id: &str, size: u64) -> Image {
         let digests = vec![format!("r.example/{id}@sha256:0")];

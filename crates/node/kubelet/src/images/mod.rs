@@ -1,5 +1,12 @@
 //! The image manager: pull policy, and pulls with credentials and backoff.
+//!
+//! This part also owns credentials, garbage collection, and the images that arrive as archives. It knows no container and no
+//! volume.
 
+pub(crate) mod image_names;
+pub mod push;
+pub(crate) mod archives;
+pub mod credentials;
 pub(crate) mod gc;
 mod pull_records;
 mod pull_secrets;
@@ -26,15 +33,15 @@ use offload::keyed_lock::KeyedLock;
 use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
-use crate::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
-use crate::events::EventRecorder;
-use crate::image_archives::ArchivedImages;
-use crate::image_names::with_tag;
-use crate::lifecycle::{Backoff, Waiting, go_duration};
-use crate::object_cache::ObjectCache;
-use crate::pod::{is_saved_copy, uid};
-use crate::runtime::{Progress, Runtime};
-use crate::tokens::TokenManager;
+use crate::images::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
+use crate::shared::events::EventRecorder;
+use crate::images::archives::ArchivedImages;
+use crate::images::image_names::with_tag;
+use crate::rules::lifecycle::{Backoff, Waiting, go_duration};
+use crate::shared::object_cache::ObjectCache;
+use crate::rules::pod::{is_saved_copy, uid};
+use crate::shared::runtime::{Progress, Runtime};
+use crate::shared::tokens::TokenManager;
 
 /// The delay before a pull's first progress event. It doubles after each one.
 const FIRST_PROGRESS_DELAY: Duration = Duration::from_secs(10);

@@ -14,7 +14,7 @@ use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
-use crate::credentials::repository_of;
+use crate::images::credentials::repository_of;
 
 /// CI has a new token for each job. A pod whose credentials were forgotten only has to pull again.
 const MAX_HOLDERS: usize = 100;

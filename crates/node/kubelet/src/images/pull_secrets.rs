@@ -6,9 +6,9 @@ use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use super::ImageManager;
-use crate::credentials::{Credentials, credentials_in_secret, repository_of};
-use crate::object_cache::Cached;
-use crate::pod::{namespace, spec};
+use crate::images::credentials::{Credentials, credentials_in_secret, repository_of};
+use crate::shared::object_cache::Cached;
+use crate::rules::pod::{namespace, spec};
 
 impl ImageManager {
     /// Credentials for an image in the order in which they are tried: the pod's own come first.

@@ -12,8 +12,8 @@ use offload::keyed_lock::KeyedLock;
 
 use super::ImageManager;
 use crate::config::Config;
-use crate::credentials::repository_of;
-use crate::runtime::Progress;
+use crate::images::credentials::repository_of;
+use crate::shared::runtime::Progress;
 
 /// containerd's CRI plugin learns of new names through events.
 const RENAME_TIMEOUT: Duration = Duration::from_secs(30);

@@ -1,6 +1,8 @@
 //! The assembly: starts the kubelet's parts in order. The node registers at once; pods wait for the runtime's first
 //! response.
 
+pub(crate) mod migrations;
+pub(crate) mod external_runtime;
 mod managers;
 
 use std::net::IpAddr;
@@ -27,28 +29,30 @@ use host_setup::{host_settings, standard_paths, util_chains};
 use local_volumes::local_path;
 
 use crate::config::Config;
-use crate::cpu_manager::CpuManager;
-use crate::eviction::{self, Conditions};
-use crate::external_runtime::ExternalRuntimeManager;
-use crate::host_ports::HostPortRestorer;
-use crate::image_archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
+use crate::resources::cpu_manager::CpuManager;
+use crate::node::eviction::{self, Conditions};
+use crate::kubelet::external_runtime::ExternalRuntimeManager;
+use crate::containers::host_ports::HostPortRestorer;
+use crate::images::archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
 use crate::images::gc::ImageGcManager;
-use crate::lifecycle::NodeFacts;
+use crate::rules::lifecycle::NodeFacts;
 use crate::node::{self, NodeStatusManager};
-use crate::node_info::NodeInfo;
-use crate::pleg::{self, PlegOutput, RuntimeHealth};
-use crate::plugin_watcher::PluginWatcher;
-use crate::pod_cidrs::{configured_pod_cidrs, watch_pod_cidrs};
-use crate::pod_workers::{self, NodeConditions, SyncLoop};
-use crate::podspec::{ClusterFacts, NodeResources};
-use crate::self_test_link::PodSettings;
+use crate::rules::node_info::NodeInfo;
+use crate::containers::pleg::{self, PlegOutput, RuntimeHealth};
+use crate::node::plugin_watcher::PluginWatcher;
+use crate::node::pod_cidrs::{configured_pod_cidrs, watch_pod_cidrs};
+use crate::pods::workers::{self, NodeConditions, SyncLoop};
+use crate::rules::podspec::{ClusterFacts, NodeResources};
+use crate::config::self_test_link::PodSettings;
 use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
-use crate::stats::Stats;
-use crate::topology_manager::load_aligner;
-use crate::volume_sessions::SessionHandler;
-use crate::worker_registry::{Signal, WorkerRegistry};
-use crate::{devices, host_limits, log_rotation, node_shutdown, pod_resources};
+use crate::node::stats::Stats;
+use crate::resources::topology_manager::load_aligner;
+use crate::volumes::sessions::SessionHandler;
+use crate::shared::worker_registry::{Signal, WorkerRegistry};
+use crate::resources::{devices, host_limits, pod_resources};
+use crate::containers::log_rotation;
+use crate::node::shutdown;
 
 pub(crate) use self::managers::Kubelet;
 
@@ -106,7 +110,7 @@ pub async fn run_with_volume_sessions(
     mut config: Config,
     session_handler: Option<Arc<dyn SessionHandler>>,
 ) -> Result<(), Error> {
-    crate::pod_pauses::thaw_paused_pods(&config.data_dir);
+    crate::volumes::pod_pauses::thaw_paused_pods(&config.data_dir);
     check_host(&config).map_err(Error::Host)?;
     host_settings::configure_process(&config.host);
 
@@ -122,7 +126,7 @@ pub async fn run_with_volume_sessions(
     };
 
     choice::remember(&config.runtime_config()).await?;
-    crate::migrations::run(&paths);
+    crate::kubelet::migrations::run(&paths);
     if config.standard_paths {
         standard_paths::install(
             &config.data_dir,
@@ -181,7 +185,7 @@ fn node_addresses(config: &Config) -> Vec<IpAddr> {
 impl Kubelet {
     async fn run(self, managed: Option<ManagedRuntime>, bound: Option<BoundServer>) -> Result<(), Error> {
         let Self { context, config, runtime, workers, .. } = &self;
-        crate::metrics::create_series();
+        crate::shared::metrics::create_series();
         let addresses = node_addresses(config);
 
         let (pod_cidrs, pod_cidr_updates) = watch::channel(configured_pod_cidrs(config.pod_cidr.as_deref()));
@@ -191,7 +195,7 @@ impl Kubelet {
         }
         self.start_local_path_volumes(&own_node);
         self.start_bridge_repair();
-        let pods = pod_workers::informer(context, &config.node_name);
+        let pods = workers::informer(context, &config.node_name);
 
         let (start_attempted, may_probe) = watch::channel(managed.is_none());
         let mut imported = match managed {
@@ -200,12 +204,12 @@ impl Kubelet {
         };
 
         let healthy = self.start_pleg(may_probe);
-        self.spawn(crate::clock_steps::run(context.clock.clone(), workers.clone()));
+        self.spawn(crate::shared::clock_steps::run(context.clock.clone(), workers.clone()));
 
         let hierarchy = host_limits::detect_cgroups().map_err(Error::file("/proc/self/mountinfo"))?;
         let memory_ceiling = node::memory_ceiling(&hierarchy, &self.groups);
         let machine = node::offered_machine(memory_ceiling).map_err(Error::file("/proc"))?;
-        let sources = crate::stats::UsageSources {
+        let sources = crate::node::stats::UsageSources {
             hierarchy: hierarchy.clone(),
             groups: self.groups.clone(),
             runtime: runtime.clone(),
@@ -321,7 +325,7 @@ impl Kubelet {
             ],
             cgroups: cgroups.clone(),
             hierarchy: hierarchy.clone(),
-            pod_dir: paths.pod_dir(crate::self_test_link::POD_DIRECTORY),
+            pod_dir: paths.pod_dir(crate::config::self_test_link::POD_DIRECTORY),
             log_dir: paths.logs_dir().join(log_name),
             written_dirs,
             oom_group: cluster.oom_group,
@@ -335,7 +339,7 @@ impl Kubelet {
             return;
         }
 
-        let repairer = crate::pod_bridge::BridgeRepairer {
+        let repairer = crate::containers::pod_bridge::BridgeRepairer {
             paths: self.config.paths(),
             runtime: self.config.managed_runtime().map(|_| self.runtime.clone()),
             workers: self.workers.clone(),
@@ -401,7 +405,7 @@ impl Kubelet {
         self.start_cpu_manager();
 
         let sampler =
-            crate::last_day::Sampler::new(hierarchy.clone(), self.groups.clone(), self.workers.clone());
+            crate::node::last_day::Sampler::new(hierarchy.clone(), self.groups.clone(), self.workers.clone());
         self.context.tasks.spawn_boxed(self.last_day.clone().run(sampler, self.context.shutdown.clone()));
     }
 
@@ -497,7 +501,7 @@ impl Kubelet {
 
     /// Serves the APIs of device plugins, CSI drivers and DRA plugins, and the PodResources API.
     fn start_plugins(&self, own_node: &Informer<Node>) {
-        self.spawn(crate::csi::registration::reconcile_csi_node(self.csi.clone(), own_node.clone()));
+        self.spawn(crate::volumes::csi::registration::reconcile_csi_node(self.csi.clone(), own_node.clone()));
         self.csi.resume_unstaging();
         self.spawn(standard_paths::marker::run(self.config.data_dir.clone()));
 
@@ -521,7 +525,7 @@ impl Kubelet {
         };
         self.spawn(Arc::new(watcher).run());
 
-        crate::cloud_disks::start(&self.context, &self.config, self.csi.clone(), self.mounts.clone());
+        crate::volumes::cloud_disks::start(&self.context, &self.config, self.csi.clone(), self.mounts.clone());
     }
 
     /// Starts image garbage collection and the eviction manager. Returns the node's pressure conditions.
@@ -539,7 +543,7 @@ impl Kubelet {
         let images =
             Arc::new(ImageGcManager::new(&self.config, runtime, imported, events.clone(), clock.clone()));
         self.spawn(images.clone().run());
-        self.spawn(crate::image_push::cleanup::run(self.config.data_dir.clone(), self.workers.clone()));
+        self.spawn(crate::images::push::cleanup::run(self.config.data_dir.clone(), self.workers.clone()));
 
         let (conditions, pressure) = watch::channel(Conditions::default());
         let manager = eviction::EvictionManager {
@@ -600,7 +604,7 @@ impl Kubelet {
     fn start_shutdown_manager(&self) -> watch::Receiver<bool> {
         let (shutting_down, receiver) = watch::channel(false);
         if !self.config.shutdown.is_empty() {
-            let manager = node_shutdown::ShutdownManager {
+            let manager = shutdown::ShutdownManager {
                 settings: self.config.shutdown.clone(),
                 events: self.events.clone(),
                 workers: self.workers.clone(),

@@ -6,8 +6,8 @@ use host::cgroup::{Groups, Hierarchy, Limits};
 use host::system::Machine;
 
 use crate::config::{Config, Reserved};
-use crate::events::EventRecorder;
-use crate::podspec::PodCgroupNames;
+use crate::shared::events::EventRecorder;
+use crate::rules::podspec::PodCgroupNames;
 
 /// Sets the limits. If a cgroup already uses more, it records an event and the node runs without them.
 pub(crate) async fn enforce_allocatable(
@@ -66,7 +66,7 @@ pub(crate) fn memory_ceiling(hierarchy: &Hierarchy, names: &PodCgroupNames) -> u
 
 /// The machine as the Node offers it to pods.
 pub(crate) fn offered_machine(memory_ceiling: u64) -> std::io::Result<Machine> {
-    let machine = crate::cpu_set::machine_with_online_cpus()?;
+    let machine = crate::rules::cpu_set::machine_with_online_cpus()?;
     Ok(Machine { memory: machine.memory.min(memory_ceiling), ..machine })
 }
 

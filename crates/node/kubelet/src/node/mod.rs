@@ -1,6 +1,15 @@
 //! The node status manager: registers the Node, keeps its status current and renews its Lease. `status` computes the
 //! status; this module decides when to write it.
+//!
+//! This part owns all that concerns the node as a whole: also its usage, eviction, shutdown and plugins. It reaches pods only
+//! through the worker registry.
 
+pub(crate) mod pod_cidrs;
+pub(crate) mod plugin_watcher;
+pub(crate) mod shutdown;
+pub(crate) mod last_day;
+pub(crate) mod stats;
+pub(crate) mod eviction;
 mod allocatable;
 mod cloud;
 mod lease;
@@ -29,15 +38,15 @@ use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
-use crate::api::{REQUEST_TIMEOUT, TIMED_OUT, with_request_timeout};
+use crate::shared::api::{REQUEST_TIMEOUT, TIMED_OUT, with_request_timeout};
 use crate::config::Config;
-use crate::csi;
-use crate::devices::Amounts;
-use crate::events::EventRecorder;
-use crate::eviction::Conditions;
-use crate::pleg::RuntimeHealth;
-use crate::runtime::Runtime;
-use crate::self_test_link::Verdict;
+use crate::volumes::csi;
+use crate::resources::devices::Amounts;
+use crate::shared::events::EventRecorder;
+use crate::node::eviction::Conditions;
+use crate::containers::pleg::RuntimeHealth;
+use crate::shared::runtime::Runtime;
+use crate::config::self_test_link::Verdict;
 
 pub(crate) use allocatable::{enforce_allocatable, memory_ceiling, offered_machine};
 pub(crate) use pid_reserve::PidReserve;
@@ -95,7 +104,7 @@ pub(crate) struct NodeStatusManager {
     /// Watches this Node. The node lifecycle controller also writes its status after missed heartbeats.
     pub own_node: Informer<Node>,
     /// Is set at each renewal of the Lease.
-    pub last_renewal: Arc<offload::Mutex<crate::last_day::Renewal>>,
+    pub last_renewal: Arc<offload::Mutex<crate::node::last_day::Renewal>>,
     /// The time of the last status computation, for `/healthz`.
     pub status_computed_at: watch::Sender<tokio::time::Instant>,
     /// Our own writes, so that an older cached copy is ignored.

@@ -11,8 +11,8 @@ use api_client::problem::ProblemReporter;
 use host::cgroup::{Groups, Hierarchy, Limits, PidCeiling};
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::pod::{name, namespace};
-use crate::podspec::PodCgroupNames;
+use crate::rules::pod::{name, namespace};
+use crate::rules::podspec::PodCgroupNames;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// An eighth of a limit stays free, up to this many PIDs.

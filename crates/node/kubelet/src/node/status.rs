@@ -21,8 +21,8 @@ use pod_rules::eviction::{Condition, Signal};
 
 use super::{NodeObservation, cloud};
 use crate::config::Config;
-use crate::podspec::NodeResources;
-use crate::self_test_link::Verdict as SelfTest;
+use crate::rules::podspec::NodeResources;
+use crate::config::self_test_link::Verdict as SelfTest;
 
 const MAX_IMAGE_NAMES: usize = 5;
 
@@ -360,7 +360,7 @@ fn conditions_differ(stored: &NodeStatus, desired: &NodeStatus) -> bool {
 /// Compares only the desired resources: other writers may add some that the kubelet does not know.
 fn amounts_differ(stored: Option<&Amounts>, desired: Option<&Amounts>) -> bool {
     // The API server stores quantities in their canonical form: `1000` as `1k`.
-    let millis = |list, name| crate::podspec::quantity(list, name).map(|amount| amount.millis());
+    let millis = |list, name| crate::rules::podspec::quantity(list, name).map(|amount| amount.millis());
     let mut names = desired.into_iter().flat_map(BTreeMap::keys).map(String::as_str);
     names.any(|name| millis(stored, name) != millis(desired, name))
 }
@@ -430,8 +430,8 @@ mod tests {
 
     use super::*;
     use crate::config::Reserved;
-    use crate::devices::Amount;
-    use crate::eviction::Conditions;
+    use crate::resources::devices::Amount;
+    use crate::node::eviction::Conditions;
 
     fn facts() -> NodeObservation {
         let condition =
@@ -455,7 +455,7 @@ mod tests {
             shutting_down: false,
             unmet: Vec::new(),
             self_test: None,
-            devices: crate::devices::Amounts::new(),
+            devices: crate::resources::devices::Amounts::new(),
             runtime: Ok((version, StatusResponse { status: Some(status), ..StatusResponse::default() })),
             images: Vec::new(),
         }

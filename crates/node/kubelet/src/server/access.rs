@@ -200,7 +200,7 @@ impl Authorizer {
         let review =
             tokio::time::timeout(REVIEW_TIMEOUT, reviews::is_authorized(&self.client, user, attributes))
                 .await;
-        let allowed = review.map_err(|_| crate::api::RequestError::TimedOut)??;
+        let allowed = review.map_err(|_| crate::shared::api::RequestError::TimedOut)??;
 
         self.access_reviews.put(key, allowed, if allowed { ttl } else { DENIED_TTL });
         Ok(allowed)

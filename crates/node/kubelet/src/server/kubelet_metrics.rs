@@ -5,10 +5,10 @@ use host::system::Disk;
 use instrumentation::Component;
 
 use super::ServerState;
-use crate::lifecycle::State;
-use crate::metrics::{Kind, Page};
-use crate::pod::spec;
-use crate::stats::{Disks, is_external};
+use crate::rules::lifecycle::State;
+use crate::shared::metrics::{Kind, Page};
+use crate::rules::pod::spec;
+use crate::node::stats::{Disks, is_external};
 
 pub(super) async fn page(server: &ServerState) -> String {
     let mut page = Component::Kubelet.page(&server.version);
@@ -100,11 +100,11 @@ fn write_volume_stats(server: &ServerState, disks: &Disks, page: &mut Page) {
         // Pods can share a PVC, and a series may appear only once.
         let mut reported = std::collections::BTreeSet::new();
         for pod in &pods {
-            let found = disks.pods.get(crate::pod::uid(pod));
+            let found = disks.pods.get(crate::rules::pod::uid(pod));
             for volume in found.iter().flat_map(|found| &found.volumes) {
                 let Some(claim) = &volume.claim else { continue };
                 let labels =
-                    [("namespace", crate::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
+                    [("namespace", crate::rules::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
                 if reported.insert(labels) {
                     family.add(&labels, value(&volume.disk, volume.used) as f64, None);
                 }

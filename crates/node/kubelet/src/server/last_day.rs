@@ -6,8 +6,8 @@ use http::{Method, Response, StatusCode};
 use serde_json::json;
 
 use super::{Body, ServerState, text_response};
-use crate::last_day::Selector;
-use crate::log_reader::parse_query;
+use crate::node::last_day::Selector;
+use crate::shared::log_reader::parse_query;
 
 pub(super) const PATH: &str = "lastDay";
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use tokio::io::AsyncReadExt as _;
 
 use super::ErrorResponse;
-use crate::log_reader::parse_query;
+use crate::shared::log_reader::parse_query;
 
 const MAX_SERVICES: usize = 4;
 const MAX_SERVICE_BYTES: usize = 256;

@@ -1,5 +1,7 @@
 //! The kubelet's HTTPS server: logs, streams, statistics, pods and health. Unauthenticated requests get 401, and
 //! unauthorized ones 403. There is no read-only port.
+//!
+//! It reads pods through the worker registry, and changes no pod.
 
 pub(crate) mod access;
 mod idle;
@@ -47,16 +49,16 @@ use local_volumes::local_path::DeletedVolumes;
 use self::access::{Authorizer, Permission};
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
-use crate::eviction::EvictionCounts;
-use crate::lifecycle::reported_status;
-use crate::log_reader::{self, LogFile, LogOptions, LogSource};
-use crate::pod::{find_container, is_mirror, is_terminal};
-use crate::probes::ProbeCounts;
-use crate::runtime::Runtime;
-use crate::runtime_manager::UserNamespaceCounts;
-use crate::stats::Stats;
-use crate::volume_sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
-use crate::worker_registry::WorkerRegistry;
+use crate::node::eviction::EvictionCounts;
+use crate::rules::lifecycle::reported_status;
+use crate::shared::log_reader::{self, LogFile, LogOptions, LogSource};
+use crate::rules::pod::{find_container, is_mirror, is_terminal};
+use crate::containers::probes::ProbeCounts;
+use crate::shared::runtime::Runtime;
+use crate::containers::runtime_manager::UserNamespaceCounts;
+use crate::node::stats::Stats;
+use crate::volumes::sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
+use crate::shared::worker_registry::WorkerRegistry;
 
 /// The limit on open connections. An API server opens one for each log that is followed.
 const MAX_CONNECTIONS: usize = 4096;
@@ -92,7 +94,7 @@ pub(crate) struct ServerState {
     pub streams: Arc<Semaphore>,
     pub stream_idle_timeout: Option<Duration>,
     pub stats: Arc<Stats>,
-    pub last_day: Arc<crate::last_day::LastDay>,
+    pub last_day: Arc<crate::node::last_day::LastDay>,
     /// The time of the last node status computation.
     pub last_status_time: watch::Receiver<tokio::time::Instant>,
     pub tracer: Option<Arc<Tracer>>,
@@ -399,7 +401,7 @@ fn find_log(
     container: &str,
     previous: bool,
 ) -> anyhow::Result<(PathBuf, LogSource)> {
-    let name = crate::pod::name(pod);
+    let name = crate::rules::pod::name(pod);
     let observed = server.workers.observed(pod).ok_or_else(|| no_instance_error(pod, container))?;
     let runtime_pod = observed.borrow().clone();
 
@@ -423,7 +425,7 @@ fn find_log(
 
 /// Why a container has no log, with the messages of upstream's `validateContainerLogStatus`.
 fn no_instance_error(pod: &Pod, container: &str) -> anyhow::Error {
-    let name = crate::pod::name(pod);
+    let name = crate::rules::pod::name(pod);
     // The containers of a finished pod may have been removed, or never created.
     if is_terminal(pod) {
         return anyhow!("container {container:?} in pod {name:?} is terminated");

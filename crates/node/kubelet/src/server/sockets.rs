@@ -33,7 +33,7 @@ pub(super) async fn list(server: &ServerState, namespace: &str, name: &str) -> R
         "a pod with a RuntimeClass may have a network stack of its own"
     );
 
-    let sandboxes = server.runtime.sandboxes(Some(crate::pod::uid(pod))).await?;
+    let sandboxes = server.runtime.sandboxes(Some(crate::rules::pod::uid(pod))).await?;
     let sandbox = sandboxes.iter().find(|sandbox| sandbox.state() == PodSandboxState::SandboxReady);
     let details = server.runtime.sandbox_info(&sandbox.context("the pod is not running")?.id).await?;
     let details: Value = serde_json::from_str(details.get("info").map_or("{}", String::as_str))?;

@@ -32,10 +32,10 @@ use transport::stream::Stream;
 
 use super::idle::{self, Observed};
 use super::{Body, ErrorResponse, ServerState, text_response};
-use crate::lifecycle::State;
-use crate::log_reader::parse_query;
-use crate::pod::{find_container, full_name, uid};
-use crate::runtime::{Runtime, StreamRequest};
+use crate::rules::lifecycle::State;
+use crate::shared::log_reader::parse_query;
+use crate::rules::pod::{find_container, full_name, uid};
+use crate::shared::runtime::{Runtime, StreamRequest};
 
 /// The limit on open streams; further ones are rejected.
 const MAX_STREAMS: usize = 1024;

@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use small_code::SpawnBoxed;
 
 use super::{Body, ServerState, text_response};
-use crate::volume_sessions::{NodeVolumes, SESSION_PROTOCOL, SessionHandler};
+use crate::volumes::sessions::{NodeVolumes, SESSION_PROTOCOL, SessionHandler};
 
 pub(super) fn serve(
     server: &ServerState,

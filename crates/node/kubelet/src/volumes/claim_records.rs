@@ -13,7 +13,7 @@ use node_files::files;
 use node_files::paths::{Paths, agent_dir_in};
 
 use super::VolumeManager;
-use crate::pod::uid;
+use crate::rules::pod::uid;
 
 const VERSION: u32 = 1;
 /// Below a pod's directory. Has each volume's link, and beside it the record.

@@ -10,8 +10,8 @@ use offload::PathExt;
 use node_files::io_error::NodeIoError;
 
 use super::VolumeManager;
-use crate::podspec::{huge_pages, pod_limits};
-use crate::volume_ownership;
+use crate::rules::podspec::{huge_pages, pod_limits};
+use crate::volumes::ownership;
 
 /// What backs a volume's directory. Sizes are in bytes.
 #[derive(Debug, Clone, Copy)]
@@ -54,7 +54,7 @@ impl VolumeManager {
         };
 
         if self.create_directory(path, medium).map_err(NodeIoError::during("create", path))? {
-            volume_ownership::set_root(pod, path, mode)
+            ownership::set_root(pod, path, mode)
                 .map_err(NodeIoError::during("set the owner of", path))?;
         }
         Ok(())

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 
-use crate::pod::spec;
-use crate::podspec::{ConfigError, EnvFiles};
+use crate::rules::pod::spec;
+use crate::rules::podspec::{ConfigError, EnvFiles};
 
 /// The limit for all env files of one container together.
 const MAX_BYTES: usize = 1 << 20;

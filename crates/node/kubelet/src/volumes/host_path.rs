@@ -15,7 +15,7 @@ use offload::fs::File;
 use pod_rules::status::containers_that_existed;
 
 use super::VolumeManager;
-use crate::pod::{all_containers, full_name, uid};
+use crate::rules::pod::{all_containers, full_name, uid};
 
 /// Below a pod's directory. For a volume without a type, `NAME.file` says that its path was not a directory, and holds a format
 /// number. `NAME.empty` stands in for a device that it has never had. `NAME.without-disk` says that a PVC was set up while its disk

@@ -10,8 +10,8 @@ use node_files::files;
 
 use super::{VolumeManager, volume_dir};
 use crate::images::ImageRequest;
-use crate::lifecycle::Waiting;
-use crate::pod::{spec, uid};
+use crate::rules::lifecycle::Waiting;
+use crate::rules::pod::{spec, uid};
 
 /// Images that the runtime is to mount itself, by the volume's name.
 pub(crate) type RuntimeImageMounts = BTreeMap<String, ImageSpec>;

@@ -29,9 +29,9 @@ use super::replaced_directory::{
     recorded_birth,
 };
 use super::{VolumeError, VolumeManager, host_path};
-use crate::api::with_request_timeout;
-use crate::pod::{full_name, uid};
-use crate::filesystems;
+use crate::shared::api::with_request_timeout;
+use crate::rules::pod::{full_name, uid};
+use crate::volumes::filesystems;
 
 /// How a volume that may be set up was found.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,15 @@
 //! The volume manager: sets up volumes before containers start, refreshes them while they run, and tears them down.
 //! Unsupported types are rejected with an error. Attaching and provisioning happen elsewhere.
+//!
+//! This part also owns CSI, and pauses pods for their backups. It starts no container, and leaves the directories of local
+//! volumes to the crate `local-volumes`.
 
+pub(crate) mod pod_pauses;
+pub mod sessions;
+pub(crate) mod ownership;
+pub(crate) mod filesystems;
+pub(crate) mod cloud_disks;
+pub mod csi;
 mod claim_records;
 mod csi_checks;
 mod empty_dir;
@@ -45,13 +54,13 @@ use host_setup::standard_paths::cni::CniDirectories;
 use self::empty_dir::Medium;
 use self::nested_mounts::NestedMounts;
 use self::payload::Files;
-use crate::csi::{self, CsiManager};
-use crate::events::EventRecorder;
+use crate::volumes::csi::{self, CsiManager};
+use crate::shared::events::EventRecorder;
 use crate::images::ImageManager;
-use crate::node_info::NodeInfo;
-use crate::pod::{uid, used_volumes};
-use crate::runtime::Runtime;
-use crate::volume_ownership;
+use crate::rules::node_info::NodeInfo;
+use crate::rules::pod::{uid, used_volumes};
+use crate::shared::runtime::Runtime;
+use crate::volumes::ownership;
 
 pub use claim_records::host_volumes_of_pods;
 pub(crate) use claim_records::{CLAIMS_DIR, pods_with_volume};
@@ -372,7 +381,7 @@ impl VolumeManager {
         // The API accepts paths such as `./app.conf`, which charts often have.
         let mut files: Files =
             files.into_iter().map(|(path, file)| (clean_path(&path), file)).collect_btree();
-        if volume_ownership::fs_group(pod).is_some() {
+        if ownership::fs_group(pod).is_some() {
             for file in files.values_mut() {
                 file.mode |= 0o440;
             }
@@ -390,7 +399,7 @@ impl VolumeManager {
         let root_mode = if volume.config_map.is_some() { 0o777 } else { 0o1777 };
         offload::in_place(|| {
             self.create_directory(path, medium)?;
-            volume_ownership::set_root(pod, path, root_mode)
+            ownership::set_root(pod, path, root_mode)
         })?;
         for mount_point in mount_points {
             host::files::create_dir_if_missing(&path.join(mount_point), 0o755)?;

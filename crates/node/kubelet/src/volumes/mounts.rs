@@ -7,9 +7,9 @@ use k8s_openapi::api::core::v1::{Container, Pod, Volume, VolumeDevice, VolumeMou
 use offload::PathExt;
 
 use super::{RuntimeImageMounts, VolumeManager, host_path, nfs, pvc, run_blocking};
-use crate::isolation::PodIsolation;
-use crate::pod::{is_host_network, spec, uid};
-use crate::podspec::{ConfigError, SizeBudget, expand, hosts_file};
+use crate::resources::isolation::PodIsolation;
+use crate::rules::pod::{is_host_network, spec, uid};
+use crate::rules::podspec::{ConfigError, SizeBudget, expand, hosts_file};
 
 const HOSTS: &str = "/etc/hosts";
 

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 use node_files::paths::clean_path;
 
 use super::payload::Files;
-use crate::pod::{all_containers, ephemeral_containers};
+use crate::rules::pod::{all_containers, ephemeral_containers};
 
 /// By volume name, the mount points directly below the volume's mounts, relative to its root.
 #[derive(Default)]

@@ -6,8 +6,8 @@ use host::files::ProjectedFile;
 use k8s_openapi::api::core::v1::{ConfigMap, DownwardAPIVolumeFile, KeyToPath, Pod, Secret};
 use small_code::CollectBTree;
 
-use crate::podspec::{ConfigError, Downward, field_ref_value, resource_field};
-use crate::volume_ownership::{fs_group, fs_user};
+use crate::rules::podspec::{ConfigError, Downward, field_ref_value, resource_field};
+use crate::volumes::ownership::{fs_group, fs_user};
 
 pub(crate) type Files = BTreeMap<String, ProjectedFile>;
 

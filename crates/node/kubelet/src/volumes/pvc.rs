@@ -1,7 +1,7 @@
 //! PVC volumes. The pod's directory gets a symlink to the PersistentVolume's path, so it stays known while the API
 //! server is down, and teardown removes the link and no data.
 //!
-//! CSI volumes are mounted by [`crate::csi`], NFS volumes by [`super::nfs`] and local ones by [`super::local`]. hostPath volumes
+//! CSI volumes are mounted by [`crate::volumes::csi`], NFS volumes by [`super::nfs`] and local ones by [`super::local`]. hostPath volumes
 //! are used where they are. The link of a block volume is in a directory of its own, so that it is never taken for a file system.
 
 use std::os::unix::fs::FileTypeExt;
@@ -22,10 +22,10 @@ use node_files::paths::Paths;
 use super::claim_records::ClaimRecord;
 use super::replaced_directory::{birth_time, recorded_birth};
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
-use crate::api::with_request_timeout;
-use crate::csi::{self, PublishError};
-use crate::pod::{all_containers, name, namespace, uid};
-use crate::podspec::ConfigError;
+use crate::shared::api::with_request_timeout;
+use crate::volumes::csi::{self, PublishError};
+use crate::rules::pod::{all_containers, name, namespace, uid};
+use crate::rules::podspec::ConfigError;
 
 /// The plugin name of hostPath and local PersistentVolumes in metrics.
 const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
@@ -79,7 +79,7 @@ impl BoundVolume<'_> {
     /// get the same one.
     pub fn mount_name(&self, pod: &Pod) -> &str {
         let claim = claim_name(pod, self.volume);
-        let mut others = crate::pod::used_volumes(pod).filter(|other| other.name != self.volume.name);
+        let mut others = crate::rules::pod::used_volumes(pod).filter(|other| other.name != self.volume.name);
         let is_ambiguous = others.any(|other| other.name == self.name() || claim_name(pod, other) == claim);
         if is_ambiguous { &self.volume.name } else { self.name() }
     }

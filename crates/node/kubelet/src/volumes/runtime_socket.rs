@@ -7,7 +7,7 @@ use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::config::{Config, RuntimeKind};
-use crate::events::EventRecorder;
+use crate::shared::events::EventRecorder;
 
 /// Where charts look for a runtime, below `/run`.
 const USUAL_SOCKETS: [&str; 6] = [

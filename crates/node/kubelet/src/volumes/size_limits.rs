@@ -11,7 +11,7 @@ use local_volumes::local_path;
 
 use super::VolumeManager;
 use super::claim_records::ClaimRecord;
-use crate::pod::{uid, used_volumes};
+use crate::rules::pod::{uid, used_volumes};
 
 impl VolumeManager {
     /// Sets or raises the limit of the volume's directory, if its size is enforced.

@@ -8,7 +8,7 @@ use instrumentation::GaugeGuard;
 use offload::Mutex;
 use tokio::time::Instant;
 
-use crate::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};
+use crate::shared::metrics::{STORAGE_DURATION, STORAGE_ERRORS, VOLUMES};
 
 /// How long written files are taken to be intact. Upstream checks them at every sync of the pod, about once a minute.
 const FILES_TRUSTED_FOR: Duration = Duration::from_secs(60);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 
-use crate::podspec::ConfigError;
+use crate::rules::podspec::ConfigError;
 
 /// The selected certificates, deduplicated and sorted, so that the file changes only when they do.
 pub(super) fn anchors(

@@ -17,7 +17,7 @@ use node_files::paths::UPSTREAM_ROOT;
 
 use super::claim_records::ClaimRecord;
 use super::{VolumeManager, local, nfs, pvc, run_blocking};
-use crate::pod::{uid, used_volumes};
+use crate::rules::pod::{uid, used_volumes};
 
 impl VolumeManager {
     /// Call it for a volume that is set up. The pod's own containers do not depend on the result.

@@ -1,0 +1,12 @@
+//! Rules about pods: what to do next (`lifecycle`), what to ask of the runtime (`podspec`), and who is to blame for a failure.
+//!
+//! They do no I/O, and know neither the configuration nor any manager.
+
+pub(crate) mod pod_ips;
+pub(crate) mod cpu_set;
+pub mod pod_evidence;
+pub(crate) mod node_info;
+pub(crate) mod lifecycle;
+pub mod podspec;
+pub(crate) mod pod;
+

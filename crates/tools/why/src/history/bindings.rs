@@ -8,7 +8,7 @@ use kube::Client;
 use serde_json::Value;
 
 use super::target::{Target, read_optional};
-use crate::remedy;
+use crate::explanation::remedy;
 use crate::snapshot::MAX_PARTS;
 use crate::text::Text;
 
@@ -120,7 +120,7 @@ pub async fn read_named(
     plural: &str,
     namespace: Option<&Value>,
     name: &Value,
-) -> Result<Option<Value>, crate::requests::Error> {
+) -> Result<Option<Value>, crate::snapshot::requests::Error> {
     let is_valid = |part: &Value| names::is_dns1123_subdomain(part.str_or_empty()).is_empty();
     if !is_valid(name) || !namespace.is_none_or(is_valid) {
         return Ok(None);

@@ -10,12 +10,12 @@ use serde_json::json;
 use super::target::{Target, Version};
 use super::timeline::{self, Row};
 use super::{contents, forget, revert, text};
-use crate::diff;
+use crate::explanation::diff;
 use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::last_day::{self, Detail, LastDay};
-use crate::metering::{MAX_COMMAND_BYTES, metered};
+use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::ObjectQuery;
-use crate::requests::Error;
+use crate::snapshot::requests::Error;
 
 /// What the versions of one object may take once they are decoded. Its author decides how many there are, and how large.
 const MAX_HISTORY_BYTES: u64 = 1 << 30;
@@ -82,7 +82,7 @@ pub async fn run(flags: HistoryCommand, data_dir: fn() -> Result<PathBuf>) -> Re
 
     let Session { client, namespace, address, cluster_flags, .. } =
         flags.kubeconfig.connect(flags.namespace.clone(), data_dir)?;
-    let resource = match crate::reader::discover(&client, &kind).await {
+    let resource = match crate::query::reader::discover(&client, &kind).await {
         Err(error @ Error::Api(kube::Error::Service(_))) => bail!("cannot reach {address}: {error}"),
         resource => resource?,
     };

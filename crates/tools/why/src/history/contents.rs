@@ -13,7 +13,7 @@ use super::target::{self, Target};
 use super::timeline::{self, Entry};
 use super::volumes;
 use crate::command::print;
-use crate::reader::ResourcePath;
+use crate::query::reader::ResourcePath;
 
 /// Limits on the objects that are held in memory. Those that controllers own are only counted.
 const MAX_OBJECTS: usize = 10_000;
@@ -263,7 +263,7 @@ impl Contents {
     /// The objects, in the order in which they are recreated.
     async fn read(namespace: &Target, deletion: &Deletion) -> Result<Contents> {
         let mut contents = Contents { doubt: deletion.doubt.clone(), ..Contents::default() };
-        let resources = crate::reader::discover_namespaced(&namespace.client).await?;
+        let resources = crate::query::reader::discover_namespaced(&namespace.client).await?;
         for resource in
             resources.iter().filter(|resource| !UNRECORDED_KINDS.contains(&resource.kind.as_str()))
         {

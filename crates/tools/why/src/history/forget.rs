@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::target::{Target, status_code};
 use crate::command::print;
-use crate::requests::Error;
+use crate::snapshot::requests::Error;
 
 /// The object's path follows. A DELETE of that path itself, with a parameter, would delete the object on other servers.
 const FORGET_PATH: &str = "/v1-skiff/history";

@@ -4,8 +4,8 @@ use pod_rules::{deleted_volumes, volume_record, volume_status, volume_usage};
 use serde_json::Value;
 
 use super::timeline::{self, Entry};
-use crate::diff::FieldChange;
-use crate::users::is_component;
+use crate::explanation::diff::FieldChange;
+use crate::explanation::users::is_component;
 
 /// The orders and reports of local-path volumes, which belong to no version. An old order would be carried out again.
 pub const VOLUME_ANNOTATIONS: [&str; 5] = [

@@ -17,8 +17,8 @@ mod timeline;
 mod undo;
 mod volumes;
 
-pub use crate::diff::{FieldChange, changes, redact};
-pub use crate::users::is_component;
+pub use crate::explanation::diff::{FieldChange, changes, redact};
+pub use crate::explanation::users::is_component;
 pub use revert::{Recreation, create_again, user_fields};
 pub use target::{HIDDEN_CHANGES, Page, Target, read_page};
 pub use timeline::{Entry, transition};

@@ -12,9 +12,9 @@ use super::timeline::{self, Entry};
 use super::volumes::DeletedVolume;
 use super::{bindings, text, undo};
 use crate::command::print;
-use crate::diff;
-use crate::hazards::{self, Hazard};
-use crate::remedy::select_cluster;
+use crate::explanation::diff;
+use crate::explanation::hazards::{self, Hazard};
+use crate::explanation::remedy::select_cluster;
 
 /// The metadata that is a part of a version. The rest belongs to the server and to controllers.
 const RESTORED_METADATA: [&str; 5] = ["name", "namespace", "generateName", "labels", "annotations"];

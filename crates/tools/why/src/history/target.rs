@@ -12,8 +12,8 @@ use small_code::StableSort;
 
 use super::timeline::Entry;
 use crate::explanation::object_label;
-use crate::reader::ResourcePath;
-use crate::requests::Error;
+use crate::query::reader::ResourcePath;
+use crate::snapshot::requests::Error;
 
 const FIELD_MANAGER: &str = "skiff-history";
 /// What a user is told who may not see all changes.
@@ -135,7 +135,7 @@ pub fn warn_of_damage() {
 
 /// Reads an object; `None` if there is none.
 pub async fn read_optional(client: &Client, path: &str) -> Result<Option<Value>, Error> {
-    match crate::requests::read(client, path).await {
+    match crate::snapshot::requests::read(client, path).await {
         Err(error) if error.is_not_found() => Ok(None),
         read => read.map(Some),
     }

@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use super::timeline::Row;
-use crate::diff::{FieldChange, HIDDEN};
+use crate::explanation::diff::{FieldChange, HIDDEN};
 use crate::text::{Quoted, Text};
 
 /// Longer values are cut around their first difference.

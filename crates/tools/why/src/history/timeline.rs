@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::diff::{self, FieldChange};
+use crate::explanation::diff::{self, FieldChange};
 
 /// A change as the server sends it.
 #[derive(Clone, Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
-use crate::diff;
+use crate::explanation::diff;
 
 /// The fields that identify the items of a list: `name` in most, `key` in taints and tolerations.
 const ITEM_KEYS: [&str; 2] = ["name", "key"];

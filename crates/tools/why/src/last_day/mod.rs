@@ -19,7 +19,7 @@ pub use self::sample::Sample;
 pub(crate) use self::terminal::{Detail, format};
 use crate::explanation::object_label;
 use crate::query::ObjectQuery;
-use crate::requests::{self, Error};
+use crate::snapshot::requests::{self, Error};
 
 /// The API groups and resources whose objects have records.
 const RESOURCES: [(&str, &[&str]); 3] = [
@@ -64,7 +64,7 @@ impl Supplement {
     /// A failure is reported, and leaves the explanation as it is.
     pub async fn read(client: &Client, namespace: &str, query: &ObjectQuery) -> Option<Supplement> {
         let reading = async {
-            let resource = crate::reader::discover(client, &query.kind).await?;
+            let resource = crate::query::reader::discover(client, &query.kind).await?;
             let own_namespace = if resource.is_namespaced { namespace } else { "" };
             let label = object_label(&resource.kind, own_namespace, &query.name).line();
             let day = read(client, &resource.object(namespace, &query.name)).await?;

@@ -1,0 +1,9 @@
+//! The rules for storage: PVCs that keep pods waiting, local-path volumes and their backups.
+//!
+//! They do not explain the pods that use a volume.
+
+pub(crate) mod pod_volumes;
+pub(crate) mod missing_data;
+pub(crate) mod local_volumes;
+pub mod backup_state;
+

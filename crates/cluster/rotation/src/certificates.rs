@@ -12,7 +12,7 @@ use api_client::reload::Reloading;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::config::{Authentication, AuthenticationUpdate};
-use apiserver::kubelets::TlsKubelets;
+use apiserver::proxy::kubelets::TlsKubelets;
 use apiserver::tls::Tls;
 use apiserver::tokens::TokenKeys;
 use apiserver::{ProxyClient, RequestHeader};

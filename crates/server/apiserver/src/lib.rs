@@ -13,77 +13,45 @@
 //! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `last_day`, `aggregation`, `non_resource`, called in order by `request`.
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
-pub mod access;
+mod auth;
 mod admission;
-mod admission_chain;
-mod aggregation;
-mod allocation;
-mod authn;
-mod authz;
-mod body;
-pub mod bootstrap;
 mod call;
-pub mod catalog;
-pub mod cluster_upgrade;
-mod computed;
-pub mod config;
-mod controllers;
 mod conversion;
-mod crd;
-mod decode;
-mod discovery;
-mod dns_egress;
-mod dns_service;
-pub mod dump;
 pub mod egress;
-mod endpoint;
-mod error;
-mod foreign;
-pub mod gate;
-pub mod guesses;
-mod handshakes;
-pub mod history;
-pub mod join;
-pub mod kubelets;
-mod last_day;
-mod lifecycle;
 pub mod limits;
-pub mod loopback;
-mod memory;
-mod metrics;
-mod name_index;
-mod non_resource;
 pub mod options;
 pub mod proxy;
-mod references;
 mod registry;
 mod request;
 mod response;
-mod reviews;
-pub mod serve;
 mod server;
-mod server_leases;
 mod storage;
-pub mod storage_keys;
-mod telemetry;
-pub mod tls;
-pub mod tokens;
-mod turns;
 pub mod types;
-mod unread_body;
-pub mod watch;
-pub mod webhook_stand_in;
-mod webhooks;
 
+pub use server::serve;
+pub use server::bootstrap;
+pub use server::config;
+pub use request::join;
+pub use request::dump;
+pub use request::cluster_upgrade;
+pub use registry::access;
+pub use admission::gate;
+pub use storage::loopback;
+pub use storage::watch;
+pub use storage::catalog;
+pub use storage::keys as storage_keys;
+pub use auth::tls;
+pub use auth::guesses;
+pub use auth::tokens;
 pub use admission::PLUGINS as ADMISSION_PLUGINS;
-pub use aggregation::ProxyClient;
-pub use authn::front_proxy::RequestHeader;
-pub use authn::{ClientCertificate, PeerCertificate};
-pub use authz::rules::lost_permissions;
-pub use computed::{Computed, Explain};
-pub use config::Config;
-pub use error::StartError;
-pub use foreign::Foreign;
+pub use proxy::aggregation::ProxyClient;
+pub use auth::authn::front_proxy::RequestHeader;
+pub use auth::authn::{ClientCertificate, PeerCertificate};
+pub use auth::authz::rules::lost_permissions;
+pub use request::computed::{Computed, Explain};
+pub use server::config::Config;
+pub use types::error::StartError;
+pub use call::foreign::Foreign;
 pub use http_client::exchange;
 pub use server::{ApiServer, Dependencies};
 
@@ -92,13 +60,13 @@ pub fn normalize_pod(json: &str) -> Result<serde_json::Value, String> {
     let pods = pod_resource();
     let decoded = api_machinery::decode::json(json.as_bytes(), Some(pods.schema.view()))
         .map_err(|error| error.to_string())?;
-    let (pod, _) = decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
+    let (pod, _) = call::decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
     Ok(pod)
 }
 
 /// Gives a pod the defaults that it would get from this server, for the kubelet's static pods.
 pub fn default_pod(pod: &mut serde_json::Value) {
-    decode::apply_defaults(pod_resource(), pod);
+    call::decode::apply_defaults(pod_resource(), pod);
     api_catalog::default_pod_level_resources(pod);
 }
 
@@ -107,7 +75,7 @@ pub fn validate_pod(mut pod: serde_json::Value) -> Result<(), String> {
     use api_machinery::{field::Errors, meta, status::ApiError};
 
     let pods = pod_resource();
-    decode::apply_defaults(pods, &mut pod);
+    call::decode::apply_defaults(pods, &mut pod);
 
     let mut errors = Errors::new();
     meta::validate_meta(&pod, true, pods.rules.name, &mut errors);

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use api_machinery::clock::Clock;
 use api_machinery::duration::parse_setting;
 use api_machinery::quantity::Quantity;
-use apiserver::history::{History, HistoryPeers};
+use apiserver::types::history::{History, HistoryPeers};
 use clap::Args;
 use store::Store;
 

@@ -13,7 +13,7 @@ use api_client::failover::API_SERVER_NAME;
 use api_client::kubeconfig::Kubeconfig;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
-use apiserver::history::{HistoryPeers, PeerRequest};
+use apiserver::types::history::{HistoryPeers, PeerRequest};
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use jiff::Timestamp;

@@ -7,7 +7,7 @@
 use std::io;
 use std::ops::Range;
 
-use apiserver::history::ObjectChange;
+use apiserver::types::history::ObjectChange;
 use bytes::{Buf, BufMut, Bytes};
 use jiff::Timestamp;
 use store::{DataKey, Sealer};

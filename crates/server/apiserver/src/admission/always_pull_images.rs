@@ -7,7 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{forbidden, is_core_resource};
-use crate::references::spec;
+use crate::types::references::spec;
 use crate::types::{AdmissionRequest, Operation};
 
 /// A list in a pod's spec whose items name images.

@@ -13,7 +13,7 @@ use x509_parser::certification_request::X509CertificationRequest;
 use x509_parser::prelude::FromDer;
 
 use super::forbidden;
-use crate::authz::{Authorizer, MASTERS, escalation};
+use crate::auth::authz::{Authorizer, MASTERS, escalation};
 use crate::types::{AdmissionRequest, Operation, RequestInfo, UserInfo};
 
 const GROUP: &str = "certificates.k8s.io";

@@ -8,7 +8,7 @@ use pod_rules::amounts::{self, Amounts, Side};
 use serde_json::{Value, json};
 
 use super::{forbidden, is_core_resource};
-use crate::references::spec;
+use crate::types::references::spec;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";

@@ -1,7 +1,13 @@
 //! The built-in admission plugins, one file each. Upstream orders them in `AllOrderedPlugins`.
 //!
 //! Plugins read other objects through `Lookup` and modify only the object being admitted.
+//!
+//! This part also owns webhooks and policies, and the chain that calls them all. It commits nothing.
 
+pub mod gate;
+pub(crate) mod dns_egress;
+pub(crate) mod chain;
+pub(crate) mod webhooks;
 mod always_pull_images;
 pub mod authority;
 pub mod certificates;
@@ -45,8 +51,8 @@ use serde_json::Value;
 
 use self::settings::AdmissionSettings;
 use self::timer::PluginTimer;
-use crate::authz::Authorizer;
-use crate::metrics::AdmissionPhase;
+use crate::auth::authz::Authorizer;
+use crate::types::metrics::AdmissionPhase;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Upstream's names of the plugins that run unless they are disabled, here or in another stage.

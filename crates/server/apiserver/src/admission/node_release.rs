@@ -8,7 +8,7 @@ use api_machinery::value_ext::ValueExt;
 use api_machinery::{VERSION, release};
 
 use super::{forbidden, is_core_resource};
-use crate::authz::node::node_name_of;
+use crate::auth::authz::node::node_name_of;
 use crate::types::{AdmissionRequest, Operation};
 
 pub fn admit(request: &AdmissionRequest<'_>) -> Result<(), ApiError> {

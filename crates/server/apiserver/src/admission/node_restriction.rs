@@ -14,9 +14,9 @@ use small_code::CollectBTree;
 use x509_parser::prelude::{FromDer, X509CertificationRequest};
 
 use super::{forbidden, token_audience};
-use crate::authz::Authorizer;
-use crate::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
-use crate::references;
+use crate::auth::authz::Authorizer;
+use crate::auth::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
+use crate::types::references;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// The labels in Kubernetes' domains that a kubelet may set.

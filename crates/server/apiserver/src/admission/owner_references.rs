@@ -6,7 +6,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::{forbidden, is_core_resource};
-use crate::authz::Authorizer;
+use crate::auth::authz::Authorizer;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 pub async fn validate(

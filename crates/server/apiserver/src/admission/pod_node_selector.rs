@@ -7,7 +7,7 @@ use api_machinery::status::ApiError;
 use serde_json::{Map, Value};
 
 use super::{forbidden, is_core_resource};
-use crate::references::spec;
+use crate::types::references::spec;
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const ANNOTATION: &str = "scheduler.alpha.kubernetes.io/node-selector";

@@ -16,7 +16,7 @@ use super::PLUGINS;
 use super::event_rate_limit::EventLimit;
 use super::pod_node_selector::{self, NodeSelectors};
 use super::pod_security::configuration::{Defaults, Exemptions, PodSecuritySettings};
-use crate::webhook_stand_in::WebhookStandIn;
+use crate::types::webhook_stand_in::WebhookStandIn;
 
 /// The plugins that run only if they are enabled.
 pub const OPTIONAL_PLUGINS: [&str; 6] = [

@@ -3,7 +3,7 @@
 use api_machinery::status::ApiError;
 use tokio::time::Instant;
 
-use crate::metrics::{AdmissionPhase, AdmissionStep};
+use crate::types::metrics::{AdmissionPhase, AdmissionStep};
 use crate::types::{AdmissionRequest, Operation};
 
 /// Attributes the time since the previous plugin to the next one. A plugin that ignores the request is not recorded, which keeps

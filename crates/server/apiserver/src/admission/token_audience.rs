@@ -5,7 +5,7 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::references;
+use crate::types::references;
 use crate::types::Lookup;
 
 /// In-tree volume sources by field name, and the CSI drivers that they were migrated to.

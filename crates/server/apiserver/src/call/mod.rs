@@ -1,5 +1,9 @@
 //! The parsed request that all later stages work on: query options, content negotiation, the resource and its subresource.
+//!
+//! This part also decodes bodies. It stores nothing.
 
+pub(crate) mod foreign;
+pub(crate) mod decode;
 mod admission;
 mod lens;
 pub mod negotiate;

@@ -12,10 +12,10 @@ use tokio::time::Instant;
 
 use super::negotiate::Accept;
 use super::query::Query;
-use crate::crd::Crd;
-use crate::storage_keys;
+use crate::storage::crd::Crd;
+use crate::storage::keys;
 use crate::types::{RequestInfo, Sender, UserInfo};
-use crate::watch::Selection;
+use crate::storage::watch::Selection;
 
 /// Everything about a request but its body.
 #[derive(Clone, Debug)]
@@ -73,11 +73,11 @@ impl ResourceCall {
 
     /// The key of the object below its resource's prefix.
     pub fn key(&self) -> String {
-        storage_keys::key(&self.namespace, &self.info.name)
+        keys::key(&self.namespace, &self.info.name)
     }
 
     pub fn prefix(&self) -> String {
-        storage_keys::prefix(&self.stored)
+        keys::prefix(&self.stored)
     }
 
     pub fn store_key(&self) -> String {

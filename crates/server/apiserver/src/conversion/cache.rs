@@ -11,7 +11,7 @@ use bytes::Bytes;
 use offload::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 const MAX_CACHE_BYTES: usize = 32 << 20;
 

@@ -23,10 +23,10 @@ use tokio::time::Instant;
 
 use self::cache::ConversionCache;
 use crate::call::ResourceCall;
-use crate::crd::{Conversion, Crd, Webhook};
+use crate::storage::crd::{Conversion, Crd, Webhook};
 use crate::egress::{Routes, webhook};
 use crate::storage;
-use crate::watch::{CachedObject, Selection, batch_length};
+use crate::storage::watch::{CachedObject, Selection, batch_length};
 
 const REVIEW: &str = "ConversionReview";
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -197,14 +197,14 @@ impl Converter {
 
         let mut object = object.clone();
         if Converter::uses_webhook(call) {
-            crate::decode::insert_managed_fields(&mut object, managed_fields)?;
+            crate::call::decode::insert_managed_fields(&mut object, managed_fields)?;
         }
         let mut converted =
             self.convert(call, custom, vec![object], storage).await?.pop().unwrap_or_default();
 
         // Upstream applies the storage version's defaults on every read. Here, most reads send the stored bytes.
         if has_oversized_defaults(storage, &converted) {
-            return Err(crate::memory::too_many_values(MAX_READ_DEFAULTS_BYTES));
+            return Err(crate::limits::memory::too_many_values(MAX_READ_DEFAULTS_BYTES));
         }
         structural::apply_defaults(&mut converted, storage.schema.view());
         Ok(Cow::Owned(converted))
@@ -350,7 +350,7 @@ impl Crd {
 }
 
 fn has_oversized_defaults(resource: &Resource, object: &Value) -> bool {
-    crate::decode::size_of_defaults(resource, object, MAX_READ_DEFAULTS_BYTES) > MAX_READ_DEFAULTS_BYTES
+    crate::call::decode::size_of_defaults(resource, object, MAX_READ_DEFAULTS_BYTES) > MAX_READ_DEFAULTS_BYTES
 }
 
 /// Prunes without warnings, since no client wrote these fields.

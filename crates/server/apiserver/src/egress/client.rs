@@ -15,7 +15,7 @@ use streaming::Stream;
 
 use super::service::{ServicePort, Trust, resolve_endpoints};
 use super::{Destination, Egress as _, MAX_ENDPOINT_ATTEMPTS, Routes};
-use crate::endpoint::{Clients, ConnectionKey, Endpoint, Reached, Target};
+use crate::types::endpoint::{Clients, ConnectionKey, Endpoint, Reached, Target};
 
 /// A connection to a replica, before its TLS handshake.
 pub struct Connection {

@@ -10,7 +10,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::Destination;
-use crate::references::node_name;
+use crate::types::references::node_name;
 use crate::types::Lookup;
 
 /// The label that links an EndpointSlice to its Service.

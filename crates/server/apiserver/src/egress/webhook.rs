@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Routes;
 use super::client::{Connection, client_for, client_on};
-use crate::endpoint::Endpoint;
+use crate::types::endpoint::Endpoint;
 use crate::types::Body;
 
 /// Large enough for the base64-encoded patch of a large object.
@@ -111,7 +111,7 @@ impl WebhookCall<'_> {
         if self.options.is_repeatable {
             request.extensions_mut().insert(Repeatable);
         }
-        let _span = crate::telemetry::client_span(&mut request);
+        let _span = crate::types::telemetry::client_span(&mut request);
 
         let mut response = self.send_once(&request).await?;
         for _ in 0..MAX_REPEATS {
@@ -350,7 +350,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::body::full;
+    use crate::types::body::full;
 
     #[tokio::test]
     async fn large_responses_wait_for_the_budget_and_small_ones_do_not() {

@@ -20,11 +20,11 @@ use tokio::sync::watch;
 
 pub use self::settings::ApiserverSettings;
 use crate::RequestHeader;
-use crate::config::{Authentication, AuthenticationUpdate};
-use crate::gate::Methods;
-use crate::kubelets::TlsKubelets;
-use crate::tls::Tls;
-use crate::tokens::Tokens;
+use crate::server::config::{Authentication, AuthenticationUpdate};
+use crate::admission::gate::Methods;
+use crate::proxy::kubelets::TlsKubelets;
+use crate::auth::tls::Tls;
+use crate::auth::tokens::Tokens;
 
 /// The program, and its upstream flags that are not honoured.
 pub static PROGRAM: Program = Program {

@@ -12,10 +12,10 @@ use transport::tls::TlsOptions;
 
 use crate::ADMISSION_PLUGINS;
 use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
-use crate::config::Serving;
-use crate::gate::Methods;
+use crate::server::config::Serving;
+use crate::admission::gate::Methods;
 use crate::limits::Limits;
-use crate::tokens::{TokenOptions, Tokens};
+use crate::auth::tokens::{TokenOptions, Tokens};
 
 /// More requests than a server can hold in flight.
 pub(super) const UNLIMITED_REQUESTS: usize = Limits::UNLIMITED;

@@ -15,7 +15,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 
 use super::headers::Redirects;
-use crate::body::full;
+use crate::types::body::full;
 use crate::types::Body;
 
 /// The largest page that is rewritten, compressed or not, and the largest result.

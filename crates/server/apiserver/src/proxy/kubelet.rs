@@ -16,7 +16,7 @@ use serde_json::Value;
 use crate::egress::{Egress, Routes};
 use crate::exchange::Exchanged;
 use crate::types::{Lookup, RequestBody};
-use crate::watch::Cache;
+use crate::storage::watch::Cache;
 
 const KUBELET_PORT: u64 = 10250;
 
@@ -108,7 +108,7 @@ impl KubeletClient {
     }
 
     pub async fn of_pod(&self, pod: &Value) -> Result<KubeletAddress, ApiError> {
-        let node = crate::references::node_name(pod);
+        let node = crate::types::references::node_name(pod);
         if node.is_empty() {
             let text = format!("pod {} does not have a host assigned", meta::name(pod));
             return Err(ApiError::bad_request(text));

@@ -16,12 +16,12 @@ use serde_json::Value;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::admission::authority;
-use crate::authz;
-use crate::body::full;
+use crate::auth::authz;
+use crate::types::body::full;
 use crate::call::ResourceCall;
 use crate::registry::{Registry, Reply, last_known};
 use crate::types::Body;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// The limits on reading a kubelet's error response.
 const MAX_ERROR_BYTES: usize = 10 << 10;
@@ -39,7 +39,7 @@ pub(crate) async fn log(
     }
 
     let container = select_container(call, &pod)?;
-    if crate::references::node_name(&pod).is_empty() {
+    if crate::types::references::node_name(&pod).is_empty() {
         let empty = http::Response::new(full(Bytes::new()));
         return Ok(Reply::whole(empty).with_code(StatusCode::NO_CONTENT));
     }

@@ -2,7 +2,11 @@
 //!
 //! Redirects are not followed. Bodies and upgraded connections pass unchanged, except for links in HTML and for
 //! WebSockets that the `streaming` crate translates.
+//!
+//! This part also owns the aggregation layer. It does not route requests.
 
+pub(crate) mod aggregation;
+pub mod kubelets;
 pub(crate) mod headers;
 mod html;
 mod kubelet;
@@ -35,16 +39,16 @@ pub(crate) use self::kubelet::KubeletClient;
 pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
 pub(crate) use self::log::{log, query_of};
 use self::target::Target;
-use crate::admission_chain::AdmissionChain;
-use crate::body::{full, with_guard};
+use crate::admission::chain::AdmissionChain;
+use crate::types::body::{full, with_guard};
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::egress::service::{ServicePort, Trust};
 use crate::egress::{Egress, ServiceError};
 use crate::exchange::{ExchangeError, Exchanged, exchange, start_tls};
-use crate::lifecycle::Lifecycle;
+use crate::types::lifecycle::Lifecycle;
 use crate::response::encode::add_warnings;
 use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
-use crate::watch::Cache;
+use crate::storage::watch::Cache;
 
 /// Applies to the response headers; bodies and upgraded connections have no deadline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);

@@ -8,11 +8,11 @@ use serde_json::{Value, json};
 use super::kubelet::KubeletClient;
 use super::log::{query_of, select_container};
 use super::target::{BackendRequest, Target};
-use crate::authz;
+use crate::auth::authz;
 use crate::call::ResourceCall;
 use crate::call::query::Query;
 use crate::types::{Gate, Lookup, RequestInfo};
-use crate::watch::Cache;
+use crate::storage::watch::Cache;
 
 /// The options of `exec` and `attach`, each with its name in the kubelet's API.
 const KUBELET_FLAGS: [(&str, &str); 4] =

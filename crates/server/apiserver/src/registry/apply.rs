@@ -18,7 +18,7 @@ use super::reply::Reply;
 use super::update::{self, Update};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::decode::{self, Body, redact};
+use crate::call::decode::{self, Body, redact};
 
 /// The media type of an applied object. JSON is YAML.
 pub const MEDIA: &str = "application/apply-patch+yaml";

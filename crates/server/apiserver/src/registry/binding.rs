@@ -21,9 +21,9 @@ use super::states::StateReader;
 use crate::admission::topology_labels;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, ResourceCall};
-use crate::decode::{self, Body};
+use crate::call::decode::{self, Body};
 use crate::storage::{self, Committed};
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// The pod fields that a binding reads.
 const BINDING_FIELDS: [&str; 9] = [

@@ -16,18 +16,17 @@ use super::context::Registry;
 use super::equality::is_equal_except;
 use super::past_access::RbacEvidence;
 use super::reply::Reply;
-use crate::authn::{UNAUTHENTICATED, front_proxy};
-use crate::authz::node::NODES_GROUP;
-use crate::authz::rbac;
+use crate::auth::authn::{UNAUTHENTICATED, front_proxy};
+use crate::auth::authz::node::NODES_GROUP;
+use crate::auth::authz::rbac;
 use crate::call::{Call, ResourceCall};
-use crate::history::{
-    CurrentNamespace, Extent, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess,
-    PeerRequest, THIS_SERVER, Visibility,
-};
+use crate::types::history::{CurrentNamespace, Extent, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess, PeerRequest, THIS_SERVER, Visibility};
 use crate::storage::store_error;
 use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
-use crate::watch::CachedObject;
-use crate::{limits, server_leases, storage_keys};
+use crate::storage::watch::CachedObject;
+use crate::limits;
+use crate::types::server_leases;
+use crate::storage::keys;
 
 /// Resources that change all the time by design.
 const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];
@@ -358,7 +357,7 @@ async fn visibility(
     }
 
     let store = &registry.backend.store;
-    let key = storage_keys::prefix_of("", "namespaces") + name;
+    let key = keys::prefix_of("", "namespaces") + name;
     let Some(item) = store.get(&key).await.map_err(store_error)? else { return Ok(Visibility::Nothing) };
     let namespace = CachedObject::new(name, item.value, item.mod_revision).value();
     let namespace =

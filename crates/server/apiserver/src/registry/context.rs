@@ -11,17 +11,17 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::last_failure::LastFailure;
 use super::sections::KnownSections;
-use crate::access::Access;
-use crate::admission_chain::AdmissionChain;
-use crate::allocation::ServiceAllocator;
+use crate::registry::access::Access;
+use crate::admission::chain::AdmissionChain;
+use crate::registry::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
-use crate::history::{History, HistoryPeers};
-use crate::memory::MemoryBudgets;
+use crate::types::history::{History, HistoryPeers};
+use crate::limits::memory::MemoryBudgets;
 use crate::storage::{StorageBackend, store_error};
-use crate::turns::FairTurns;
+use crate::limits::turns::FairTurns;
 use crate::types::Gate;
-use crate::watch::{Cache, CachedObject};
+use crate::storage::watch::{Cache, CachedObject};
 
 /// Attempts for a write that keeps conflicting with others.
 pub const MAX_ATTEMPTS: usize = 16;
@@ -79,7 +79,7 @@ pub async fn read_from_store(
     call: &ResourceCall,
 ) -> Result<Option<CachedObject>, ApiError> {
     let key = call.key();
-    let _span = crate::telemetry::span("Store get");
+    let _span = crate::types::telemetry::span("Store get");
     let found = backend.store.get(&call.store_key()).await.map_err(store_error)?;
     let Some(item) = found else { return Ok(None) };
     let object = CachedObject::new(&key, item.value, item.mod_revision);

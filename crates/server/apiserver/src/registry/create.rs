@@ -18,11 +18,12 @@ use super::reply::Reply;
 use super::{changes, intake, quota, sections, storable, validate};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::decode::{self, Body};
+use crate::call::decode::{self, Body};
 use crate::storage::{self, Committed};
-use crate::watch::CachedObject;
-use crate::webhooks::type_check;
-use crate::{allocation, storage_keys};
+use crate::storage::watch::CachedObject;
+use crate::admission::webhooks::type_check;
+use crate::registry::allocation;
+use crate::storage::keys;
 
 /// Names that are tried for one `generateName`.
 const MAX_NAME_ATTEMPTS: usize = 8;
@@ -311,7 +312,7 @@ async fn create_named(
     let name = meta::name(&object).to_owned();
     // Kept so that allocations can be redone after a conflict.
     let before_allocation = allocation::applies_to(&call.stored).then(|| object.clone());
-    let key = storage_keys::key(&call.namespace, &name);
+    let key = keys::key(&call.namespace, &name);
     let store_key = call.prefix() + &key;
     let earlier_warnings = warnings.len();
     let no_managers = Tracked::default();

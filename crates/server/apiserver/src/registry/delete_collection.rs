@@ -12,10 +12,10 @@ use super::intake::STORED_COPIES;
 use super::list;
 use super::reply::{Page, Reply};
 use crate::call::ResourceCall;
-use crate::decode::Body;
-use crate::memory::{Reservation, Tenant, estimate};
+use crate::call::decode::Body;
+use crate::limits::memory::{Reservation, Tenant, estimate};
 use crate::storage;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// The memory for an object's key and its abridged form in the response.
 const ITEM_BYTES: usize = 400;

@@ -7,7 +7,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::call::{ResourceCall, query};
-use crate::decode::{self, Body};
+use crate::call::decode::{self, Body};
 
 /// `DeleteOptions`, from the body or the query.
 #[derive(Clone, Debug, Default)]

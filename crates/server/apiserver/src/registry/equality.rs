@@ -5,7 +5,7 @@ use api_machinery::resource::Resource;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// Whether `bytes` are the stored object apart from `managedFields`. An apply renews its time there if it removes a
 /// default, although defaulting then restores it.

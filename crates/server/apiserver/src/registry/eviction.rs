@@ -21,7 +21,7 @@ use super::reply::Reply;
 use super::update::Update;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::decode::{self, Body};
+use crate::call::decode::{self, Body};
 use crate::types::Lookup;
 
 /// The limit on `status.disruptedPods`: evictions that the disruption controller has not yet seen.

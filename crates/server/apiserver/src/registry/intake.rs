@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use super::context::Registry;
 use crate::call::ResourceCall;
-use crate::decode::{self, Body};
-use crate::memory::{self, Reservation, Tenant, estimate};
+use crate::call::decode::{self, Body};
+use crate::limits::memory::{self, Reservation, Tenant, estimate};
 use crate::types::RequestBody;
 
 /// The copies of the sent object that a write holds: as decoded, as admitted, for a webhook, and its field set.

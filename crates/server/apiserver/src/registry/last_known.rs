@@ -14,12 +14,12 @@ use store::StoreError;
 use tokio::time::Instant;
 
 use super::context::Registry;
-use crate::authz::MASTERS;
+use crate::auth::authz::MASTERS;
 use crate::call::{Call, ResourceCall};
 use crate::limits;
 use crate::storage::store_error;
 use crate::types::{Decision, RequestInfo};
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// Whether a read reflects the store's latest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use super::context::Registry;
 use super::last_known::{self, Freshness};
 use super::reply::{Page, Reply};
-use crate::authz::node::NODES_GROUP;
+use crate::auth::authz::node::NODES_GROUP;
 use crate::call::ResourceCall;
 use crate::call::query::{ListOptions, ResourceVersionMatch};
 use crate::limits;
-use crate::memory::Tenant;
+use crate::limits::memory::Tenant;
 use crate::storage::store_error;
 use crate::types::Sender;
-use crate::watch::{CachedObject, ResourceCache, Selection, Start, WatchPlan, batch_length};
+use crate::storage::watch::{CachedObject, ResourceCache, Selection, Start, WatchPlan, batch_length};
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;

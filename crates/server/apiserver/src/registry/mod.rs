@@ -2,7 +2,11 @@
 //!
 //! The rules of a kind come from its catalog entry. Only subresources with a protocol of their own (binding, eviction,
 //! token) have a file; there is no handler per kind.
+//!
+//! It also allocates addresses and ends access. It knows no wire format.
 
+pub(crate) mod allocation;
+pub mod access;
 mod apply;
 mod binding;
 mod changes;
@@ -45,7 +49,7 @@ pub use self::intake::receive;
 use self::last_known::Freshness;
 pub use self::reply::{Content, Page, Reply};
 use crate::call::{Lens, ResourceCall, query};
-use crate::decode::Body;
+use crate::call::decode::Body;
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     last_known::guard_secrets(registry, call).await?;
@@ -57,7 +61,7 @@ pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, Api
             Ok(Box::pin(changes::read(registry, call)).await?.with_freshness(freshness))
         }
         ("", "list") => {
-            let _span = crate::telemetry::span("Store list");
+            let _span = crate::types::telemetry::span("Store list");
             list::list(registry, call).await
         }
         ("", "watch") => list::watch(registry, call).await,
@@ -72,7 +76,7 @@ async fn get(registry: &Registry, call: &ResourceCall, lens: &Lens) -> Result<Re
     let requested = query::parse_resource_version(call.query.get("resourceVersion").unwrap_or_default())?;
 
     let mut freshness = Freshness::Newest;
-    let _span = crate::telemetry::span("Store get");
+    let _span = crate::types::telemetry::span("Store get");
     let object = match (requested, registry.cache.resource(&call.stored)) {
         // Any state that is not older than the requested one will do, so the cache can serve it.
         (Some(revision), Some(cache)) => {

@@ -10,12 +10,12 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::authz::rbac::{self, SubjectKind};
-use crate::authz::rules::Rule;
-use crate::history::{ChangeFilter, ObjectChange, PastAccess};
-use crate::storage_keys;
+use crate::auth::authz::rbac::{self, SubjectKind};
+use crate::auth::authz::rules::Rule;
+use crate::types::history::{ChangeFilter, ObjectChange, PastAccess};
+use crate::storage::keys;
 use crate::types::{RequestInfo, UserInfo};
-use crate::watch::{Cache, CachedObject, Selection};
+use crate::storage::watch::{Cache, CachedObject, Selection};
 
 /// A set of revisions, as ranges that do not touch: the start of each, and its end, which is excluded.
 #[derive(Clone, Debug, Default)]
@@ -95,7 +95,7 @@ impl RbacEvidence {
         let mut evidence = RbacEvidence::none(user, request);
         for (plural, namespace) in resources {
             let Some(objects) = cache.by_name(rbac::GROUP, plural) else { continue };
-            let prefix = storage_keys::prefix_of(rbac::GROUP, plural) + &storage_keys::key(namespace, "");
+            let prefix = keys::prefix_of(rbac::GROUP, plural) + &keys::key(namespace, "");
             evidence.prefixes.push(prefix);
             for object in objects.list(&Selection::parse(objects.resource(), namespace, "", "")?) {
                 evidence.add_stored(&object, u64::MAX);

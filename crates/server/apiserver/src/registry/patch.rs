@@ -24,8 +24,8 @@ use super::reply::Reply;
 use super::update::{Edit, Update, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::decode::{self, Body, redact};
-use crate::memory;
+use crate::call::decode::{self, Body, redact};
+use crate::limits::memory;
 
 const JSON: &str = "application/json-patch+json";
 const MERGE: &str = "application/merge-patch+json";

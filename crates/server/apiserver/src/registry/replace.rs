@@ -15,8 +15,8 @@ use super::reply::Reply;
 use super::update::{Edit, Update, create_instead, name_mismatch_error, reply};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::decode::{self, Body};
-use crate::telemetry;
+use crate::call::decode::{self, Body};
+use crate::types::telemetry;
 
 /// The body of a PUT. It is decoded once it is known which parts of it are as stored.
 struct Replacement<'a> {

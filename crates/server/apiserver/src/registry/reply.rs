@@ -7,9 +7,9 @@ use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 use super::last_known::Freshness;
-use crate::memory::Claim;
+use crate::limits::memory::Claim;
 use crate::types::Body;
-use crate::watch::{CachedObject, WatchPlan};
+use crate::storage::watch::{CachedObject, WatchPlan};
 
 /// The result of a verb.
 pub struct Reply {

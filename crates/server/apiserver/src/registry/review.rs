@@ -13,7 +13,7 @@ use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::decode::{self, Body};
+use crate::call::decode::{self, Body};
 use crate::types::DEFAULT_TOKEN_SECONDS;
 
 pub async fn review(

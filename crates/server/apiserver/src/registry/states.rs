@@ -4,7 +4,7 @@ use api_machinery::status::ApiError;
 
 use super::context::{Registry, read_from_store};
 use crate::call::ResourceCall;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// Reads the state of one object for each attempt to change it.
 ///

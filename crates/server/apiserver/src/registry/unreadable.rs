@@ -5,11 +5,11 @@ use api_machinery::status::{self, ApiError};
 use super::context::Registry;
 use super::delete_options::DeleteOptions;
 use super::reply::Reply;
-use crate::authz;
+use crate::auth::authz;
 use crate::call::ResourceCall;
 use crate::storage::{self, Committed, store_error};
 use crate::types::RequestInfo;
-use crate::watch::{Cache, CachedObject};
+use crate::storage::watch::{Cache, CachedObject};
 
 /// Upstream's verb for a deletion that skips finalizers and admission.
 const UNSAFE_DELETE: &str = "unsafe-delete-ignore-read-errors";

@@ -33,9 +33,11 @@ use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::conversion::Converter;
 use crate::storage::{self, Committed};
 use crate::types::{Operation, RequestInfo};
-use crate::watch::CachedObject;
-use crate::webhooks::type_check;
-use crate::{allocation, authz, decode};
+use crate::storage::watch::CachedObject;
+use crate::admission::webhooks::type_check;
+use crate::registry::allocation;
+use crate::auth::authz;
+use crate::call::decode;
 
 /// How a request changes the stored object.
 pub trait Edit: Sync {

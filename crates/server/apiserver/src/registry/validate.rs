@@ -17,9 +17,9 @@ use small_code::CollectBTree;
 
 use super::context::Registry;
 use crate::admission::devices;
-use crate::allocation;
+use crate::registry::allocation;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::storage_keys;
+use crate::storage::keys;
 
 const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
 /// Fits the limit for request paths even if every byte is percent-encoded.
@@ -153,7 +153,7 @@ fn validate_crd_keys(call: &ResourceCall, object: &Value, errors: &mut Errors) {
     let name = meta::name(object);
     if call.group_and_plural() == CRDS
         && let Some((plural, group)) = name.split_once('.')
-        && storage_keys::is_reserved(group, plural)
+        && keys::is_reserved(group, plural)
     {
         errors.invalid(
             &Path::new("metadata").child("name"),

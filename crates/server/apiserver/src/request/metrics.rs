@@ -17,9 +17,9 @@ use instrumentation::{
 };
 
 use crate::call::query::Query;
-use crate::catalog::Catalog;
-use crate::metrics::{REQUESTS, TERMINATIONS};
-use crate::name_index::is_same;
+use crate::storage::catalog::Catalog;
+use crate::types::metrics::{REQUESTS, TERMINATIONS};
+use crate::types::name_index::is_same;
 use crate::types::{ANONYMOUS, RequestInfo, UserInfo};
 
 const METHODS: [&str; 7] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];

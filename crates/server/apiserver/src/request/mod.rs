@@ -2,7 +2,15 @@
 //! then, for a write, `registry` decodes, admits, validates and commits; and `response` encodes the result.
 //!
 //! No kind is named here, and no stage knows the pipeline.
+//!
+//! The paths that lead to no stored resource are here too. This part does not know `ApiServer`.
 
+pub mod join;
+pub mod dump;
+pub mod cluster_upgrade;
+pub(crate) mod non_resource;
+pub(crate) mod last_day;
+pub(crate) mod computed;
 mod flow;
 mod metrics;
 mod observe;
@@ -33,26 +41,26 @@ use self::flow::{DUMP_PATH, FlowState, NestedRequest};
 use self::metrics::ClientMetrics;
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
-use crate::aggregation::{self, ApiServiceIndex, BackendClient, RemoteApiService};
-use crate::authn::front_proxy::RequestHeader;
-use crate::authz;
-use crate::body::with_guard;
+use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient, RemoteApiService};
+use crate::auth::authn::front_proxy::RequestHeader;
+use crate::auth::authz;
+use crate::types::body::with_guard;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall, negotiate};
-use crate::cluster_upgrade::{self, UPGRADE_PATH, UpgradeHandler};
-use crate::computed::{self, ComputedResources};
+use crate::request::cluster_upgrade::{self, UPGRADE_PATH, UpgradeHandler};
+use crate::request::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
-use crate::history::FORGET_PATH;
-use crate::join::{self, JOIN_PATH, JoinHandler};
-use crate::last_day;
-use crate::lifecycle::Lifecycle;
-use crate::memory::{ConnectionAccount, Tenant};
-use crate::metrics::with_webhook_time;
-use crate::non_resource::{self, NonResourceHandler};
+use crate::types::history::FORGET_PATH;
+use crate::request::join::{self, JOIN_PATH, JoinHandler};
+use crate::request::last_day;
+use crate::types::lifecycle::Lifecycle;
+use crate::limits::memory::{ConnectionAccount, Tenant};
+use crate::types::metrics::with_webhook_time;
+use crate::request::non_resource::{self, NonResourceHandler};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Registry, Reply};
 use crate::response::{self, Responder, encode, indent, websocket};
-use crate::telemetry::{self, Telemetry};
+use crate::types::telemetry::{self, Telemetry};
 use crate::types::{
     ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, Sender, UntrustedCertificate, UserInfo,
 };
@@ -165,7 +173,7 @@ impl RequestHandler {
             && parts.uri.path().starts_with(JOIN_PATH)
         {
             let _permit = self.flow.enter_unauthenticated(&parts)?;
-            return Box::pin(join::serve(handler, self.client(crate::loopback::identity()), parts, body))
+            return Box::pin(join::serve(handler, self.client(crate::storage::loopback::identity()), parts, body))
                 .await;
         }
 
@@ -302,8 +310,8 @@ impl RequestHandler {
             let handler = handler.upgrade()?;
             handler.aggregation.find_for_path(request.uri().path())?;
 
-            let mut request = request.clone().map(crate::body::full);
-            request.extensions_mut().insert(InProcessUser(crate::loopback::identity()));
+            let mut request = request.clone().map(crate::types::body::full);
+            request.extensions_mut().insert(InProcessUser(crate::storage::loopback::identity()));
             request.extensions_mut().insert(NestedRequest);
             Some(handler.handle(request))
         };

@@ -11,8 +11,8 @@ use http_body::Body as _;
 use tokio::time::Instant;
 
 use super::metrics::RequestMetrics;
-use crate::body::{data_length, intercepted};
-use crate::telemetry::{self, RequestScope};
+use crate::types::body::{data_length, intercepted};
+use crate::types::telemetry::{self, RequestScope};
 use crate::types::{Body, RequestInfo, UserInfo};
 
 /// What is known about a request so far. It is dropped when the request ends, which includes a client that disconnects

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use offload::Mutex;
 
-use crate::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
+use crate::auth::authz::node::{NODE_LEASE_NAMESPACE, node_name_of};
 use crate::types::{RequestInfo, UserInfo};
 
 /// The nodes of which a request has passed the queues and is still executing.

@@ -17,12 +17,12 @@ use super::timeout;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall};
-use crate::catalog::Catalog;
-use crate::crd::{Conversion, Crd};
+use crate::storage::catalog::Catalog;
+use crate::storage::crd::{Conversion, Crd};
 use crate::proxy::streams;
 use crate::registry::Registry;
 use crate::storage::store_error;
-use crate::storage_keys;
+use crate::storage::keys;
 use crate::types::{RequestInfo, Sender, UserInfo};
 
 /// The limit on the names of most kinds.
@@ -129,7 +129,7 @@ pub fn find_store_key(catalog: &Catalog, parsed: &ParsedPath) -> Result<String, 
         return Err(ApiError::no_such_path());
     }
     let (stored, _) = storage_resource(catalog, resource)?;
-    Ok(storage_keys::prefix(&stored) + &storage_keys::key(&namespace, &info.name))
+    Ok(keys::prefix(&stored) + &keys::key(&namespace, &info.name))
 }
 
 /// The resource that stores the objects, and its CRD.
@@ -222,7 +222,7 @@ fn validate_history_option(resource: &Resource, call: &Call) -> Result<(), ApiEr
             "history is only supported for a get or list of a stored resource",
         ));
     }
-    if !has_history && call.query.flag(crate::last_day::PARAMETER) {
+    if !has_history && call.query.flag(crate::request::last_day::PARAMETER) {
         return Err(ApiError::bad_request("lastDay is only supported for a get of a stored resource"));
     }
     Ok(())

@@ -12,8 +12,8 @@ use super::protobuf::ProtobufEncoder;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::ItemRenderer;
 use super::yaml;
-use crate::memory::MemoryBudgets;
-use crate::watch::CachedObject;
+use crate::limits::memory::MemoryBudgets;
+use crate::storage::watch::CachedObject;
 
 /// The stored bytes of the objects in one chunk, unless it has only one.
 pub const CHUNK_BYTES: usize = MAX_COPIED_BYTES;

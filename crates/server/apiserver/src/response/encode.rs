@@ -10,7 +10,7 @@ use http::{Response, StatusCode};
 use serde_json::Value;
 
 use super::{error_limits, warning_limits, yaml};
-use crate::body::full;
+use crate::types::body::full;
 use crate::call::negotiate::Accept;
 use crate::types::Body;
 

@@ -15,8 +15,8 @@ use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::{self, is_metadata, is_plain};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
-use crate::memory::MemoryBudgets;
-use crate::watch::{CachedObject, Converting, Render};
+use crate::limits::memory::MemoryBudgets;
+use crate::storage::watch::{CachedObject, Converting, Render};
 
 const INITIAL_END: &str = "k8s.io/initial-events-end";
 /// The bytes of an event besides its stored object.

@@ -11,7 +11,7 @@ use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, StreamBody};
 
 use super::encode::{Gzip, Indentation};
-use crate::body::full;
+use crate::types::body::full;
 use crate::types::{Body, BoxError};
 
 /// The size at which a piece ends.

@@ -33,16 +33,16 @@ use self::events::EventRenderer;
 pub use self::list::LongListLimiter;
 use self::protobuf::ProtobufEncoder;
 use self::shared::SharedEncodings;
-use crate::body::with_guard;
+use crate::types::body::with_guard;
 use crate::call::ResourceCall;
 use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
-use crate::lifecycle::Lifecycle;
-use crate::memory::{MemoryBudgets, Tenant};
+use crate::types::lifecycle::Lifecycle;
+use crate::limits::memory::{MemoryBudgets, Tenant};
 use crate::registry::last_known::Freshness;
 use crate::registry::{Content, Reply};
 use crate::types::{Body, Permit};
-use crate::watch::{Cache, CachedObject, WatchPlan, watch_body};
+use crate::storage::watch::{Cache, CachedObject, WatchPlan, watch_body};
 
 /// The memory of an open watch, besides its request and its initial events.
 const WATCH_STATE_BYTES: usize = 8 << 10;
@@ -98,7 +98,7 @@ pub async fn send(
         }
         Content::Json(bytes) => bytes_response(bytes, Accept { format: Media::Json, ..call.accept }),
         Content::List(page) => {
-            if crate::telemetry::audits_at(audit::Level::RequestResponse) {
+            if crate::types::telemetry::audits_at(audit::Level::RequestResponse) {
                 Box::pin(audited::record_list(&responder.converter, &responder.clock, call, &page)).await?;
             }
             Box::pin(list::list(responder, call, page)).await?

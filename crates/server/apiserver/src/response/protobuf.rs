@@ -14,8 +14,8 @@ use store::Packed;
 use super::shared::{KeptMessages, MAX_COPIED_BYTES};
 use super::table::{is_metadata, is_plain, write_metadata};
 use crate::call::ResourceCall;
-use crate::memory::MemoryBudgets;
-use crate::watch::{CachedObject, ProtobufMessage, RetainedBytes};
+use crate::limits::memory::MemoryBudgets;
+use crate::storage::watch::{CachedObject, ProtobufMessage, RetainedBytes};
 
 /// Kept messages may take this fraction of the memory limit.
 const MEMORY_DIVISOR: usize = 16;

@@ -7,10 +7,10 @@ use api_machinery::value_ext::ValueExt;
 use api_machinery::{encode, partial};
 use serde_json::{Map, Value, json};
 
-use crate::authz::MASTERS;
+use crate::auth::authz::MASTERS;
 use crate::call::ResourceCall;
 use crate::registry::Content;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// The fields that `network_policy::pod` reads, in this release and in the previous one. Lists are reduced further.
 const FIELDS: [&str; 17] = [

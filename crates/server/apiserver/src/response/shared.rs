@@ -10,7 +10,7 @@ use offload::{Mutex, MutexGuard};
 use store::Packer;
 
 use crate::call::ResourceCall;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 const MAX_CACHE_BYTES: usize = 8 << 20;
 /// Watchers get an event at about the same time, so older entries would only take memory.

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::call::ResourceCall;
 use crate::registry::Page;
-use crate::watch::CachedObject;
+use crate::storage::watch::CachedObject;
 
 /// The field of a table that corresponds to a list's `items`.
 const ROWS: &str = "rows";

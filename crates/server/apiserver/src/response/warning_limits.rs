@@ -1,6 +1,6 @@
 //! Which warnings fit in the headers of a response. The limits on their length are upstream's.
 
-use crate::decode::MAX_WARNINGS;
+use crate::call::decode::MAX_WARNINGS;
 
 /// If all warnings together have more characters than this, each is truncated and the last ones are dropped.
 const MAX_TOTAL_CHARS: usize = 4096;

@@ -17,10 +17,10 @@ use streaming::{FrameError, upgrade, websocket};
 use tokio_util::sync::CancellationToken;
 use transport::tcp::KEEPALIVE_IDLE;
 
-use crate::body::full;
+use crate::types::body::full;
 use crate::call::ResourceCall;
-use crate::lifecycle::Lifecycle;
-use crate::memory::{ConnectionAccount, Tenant};
+use crate::types::lifecycle::Lifecycle;
+use crate::limits::memory::{ConnectionAccount, Tenant};
 use crate::types::Body;
 
 const BINARY_PROTOCOL: &str = "binary.k8s.io";

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use apiserver::Config;
-use apiserver::kubelets::TlsKubelets;
+use apiserver::proxy::kubelets::TlsKubelets;
 use apiserver::types::BoxError;
 use bytes::Bytes;
 use http::{HeaderName, Request, Response};

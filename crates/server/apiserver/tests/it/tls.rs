@@ -515,7 +515,7 @@ fn a_stored_pki_configures_tls_and_gives_the_same_token_keys() {
     assert_eq!(keys[0], keys[1]);
     Tls::from_pki(&first).expect("a listener's TLS");
     let pods = api_client::connect::any_certificate().expect("TLS");
-    apiserver::kubelets::TlsKubelets::from_pki(&first, pods).expect("a client's TLS");
+    apiserver::proxy::kubelets::TlsKubelets::from_pki(&first, pods).expect("a client's TLS");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use apiserver::catalog::Catalog;
 use apiserver::gate::{self, GateConfig};
-use apiserver::kubelets::TlsKubelets;
+use apiserver::proxy::kubelets::TlsKubelets;
 use apiserver::options::KubeApiserverFlags;
 use apiserver::{ApiServer, Dependencies, ProxyClient};
 use clap::Args;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use api_machinery::value_ext::ValueExt;
-use apiserver::webhook_stand_in::{NoEndpoints, WebhookCall, WebhookStandIn};
+use apiserver::types::webhook_stand_in::{NoEndpoints, WebhookCall, WebhookStandIn};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use why::{Text, text};

@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
 use crate::admission::object_name;
-use crate::authz::bootstrap_policy::CONTROLLER_MANAGER;
-use crate::authz::node::node_name_of;
-use crate::references;
+use crate::auth::authz::bootstrap_policy::CONTROLLER_MANAGER;
+use crate::auth::authz::node::node_name_of;
+use crate::types::references;
 use crate::types::{Operation, RequestInfo};
 
 const REASON: &str = "it would reach into a Job of the Helm controller";

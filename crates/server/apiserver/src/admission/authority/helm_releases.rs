@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::helm_charts::{CHARTS, authority_to_run, is_guarded};
 use super::write::{Authority, Write};
-use crate::authz::Authorizer;
+use crate::auth::authz::Authorizer;
 use crate::types::{AdmissionRequest, Lookup};
 
 /// Followed by `RELEASE.vREVISION`.

@@ -18,7 +18,7 @@ use pod_rules::helm;
 
 pub use self::helm_jobs::permission_for_log;
 use self::write::Write;
-use crate::authz::{Authorizer, MASTERS};
+use crate::auth::authz::{Authorizer, MASTERS};
 use crate::types::{AdmissionRequest, Lookup};
 
 /// Marks what a weaker user may write, but privileged code must not trust afterwards.

@@ -11,8 +11,8 @@ use pod_rules::local_path::DIRECTORY;
 use pod_rules::volume_usage::USAGE;
 
 use super::write::{Authority, Write};
-use crate::authz::Authorizer;
-use crate::authz::node::node_name_of;
+use crate::auth::authz::Authorizer;
+use crate::auth::authz::node::node_name_of;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 /// The annotation in which the pod network publishes a node's public key.

@@ -8,7 +8,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 
 use super::write::{Authority, Write};
-use crate::loopback;
+use crate::storage::loopback;
 use crate::types::Operation;
 
 const SETTINGS: &str = "skiff-cluster-settings";

@@ -8,9 +8,9 @@ use pod_rules::volume_status::{Action, REQUEST, Request};
 use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
-use crate::authz::Authorizer;
-use crate::authz::bootstrap_policy::CONTROLLER_MANAGER;
-use crate::authz::rbac::{self, SubjectKind};
+use crate::auth::authz::Authorizer;
+use crate::auth::authz::bootstrap_policy::CONTROLLER_MANAGER;
+use crate::auth::authz::rbac::{self, SubjectKind};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 const CONTROLLERS_GROUP: &str = "system:serviceaccounts:kube-system";

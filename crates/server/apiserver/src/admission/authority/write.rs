@@ -7,7 +7,7 @@ use api_machinery::status::ApiError;
 use serde_json::Value;
 
 use crate::admission::forbidden;
-use crate::authz::{Authorizer, escalation};
+use crate::auth::authz::{Authorizer, escalation};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 
 const RBAC: &str = "rbac.authorization.k8s.io";

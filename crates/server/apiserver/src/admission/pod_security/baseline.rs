@@ -11,7 +11,7 @@ use super::violation::{
     self, Check, Violation, container_names_where, describe_containers, describe_offenders, forbidden_values,
     join_quoted, pluralize, security_context_field, uses_user_namespace,
 };
-use crate::references::{containers, spec};
+use crate::types::references::{containers, spec};
 
 pub(super) static CHECKS: [Check; 12] = [
     Check { id: "appArmorProfile", since: 0, evaluate: app_armor },

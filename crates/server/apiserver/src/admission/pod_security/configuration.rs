@@ -73,7 +73,7 @@ impl PodSecuritySettings {
         } else {
             return false;
         };
-        crate::telemetry::annotate("pod-security.kubernetes.io/exempt", reason);
+        crate::types::telemetry::annotate("pod-security.kubernetes.io/exempt", reason);
         true
     }
 }

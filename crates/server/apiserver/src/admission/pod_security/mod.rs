@@ -25,8 +25,8 @@ use self::levels::{Level, Policy, Standard};
 pub use self::metrics::initialize_metrics;
 use self::violation::Violation;
 use super::{forbidden, is_core_resource};
-use crate::references::spec;
-use crate::telemetry;
+use crate::types::references::spec;
+use crate::types::telemetry;
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo, Scan};
 
 /// Pod subresources that cannot affect the checks.

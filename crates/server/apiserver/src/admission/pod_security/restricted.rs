@@ -11,7 +11,7 @@ use super::violation::{
     Check, Violation, container_names_where, describe_containers, describe_offenders, join_quoted, pluralize,
     security_context_field, uses_user_namespace,
 };
-use crate::references::spec;
+use crate::types::references::spec;
 
 pub(super) static CHECKS: [Check; 7] = [
     Check { id: "allowPrivilegeEscalation", since: 8, evaluate: privilege_escalation },

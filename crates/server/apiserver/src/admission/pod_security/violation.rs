@@ -4,7 +4,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::StableSort;
 
-use crate::references::containers;
+use crate::types::references::containers;
 
 pub(super) const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
 pub(super) const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";

@@ -24,7 +24,7 @@ use super::field_manager::FieldManager;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::storage::{self, Committed, StorageBackend, store_error};
 use crate::types::{Lookup, Operation};
-use crate::watch::{CachedObject, Selection};
+use crate::storage::watch::{CachedObject, Selection};
 
 /// Attempts while other servers or the controller update the same quotas.
 const MAX_ATTEMPTS: usize = 64;

@@ -1,0 +1,11 @@
+//! Who makes a request, and whether they may: credentials, authorizers and the review APIs.
+//!
+//! It reads objects only through the traits in `types`, and knows no store.
+
+pub(crate) mod reviews;
+pub mod tls;
+pub mod guesses;
+pub(crate) mod authn;
+pub(crate) mod authz;
+pub mod tokens;
+

@@ -14,20 +14,20 @@ const EXEMPT: &[&str] = &[
     // Its calls are offloaded as a whole.
     "runtime/oci-runtime",
     // Its calls are made by the child, before that executes its program.
-    "support/host/src/confinement.rs",
+    "support/host/src/process/confinement.rs",
     // These read only /proc.
     "support/instrumentation/src/process.rs",
     "support/transport/src/reservation.rs",
     // Sets an offset, which reaches no disk.
-    "support/host/src/heartbeat.rs",
+    "support/host/src/process/heartbeat.rs",
     // Walks over trees, which are offloaded as a whole.
     "runtime/image-store/src/unpack",
     "support/file-tree",
-    "support/host/src/disk_usage.rs",
-    "support/host/src/fs_group.rs",
+    "support/host/src/files/disk_usage.rs",
+    "support/host/src/files/fs_group.rs",
     "support/host/src/project_quota",
-    "support/host/src/project_quota.rs",
-    "support/host/src/remove.rs",
+    "support/host/src/mount/project_quota/mod.rs",
+    "support/host/src/files/remove.rs",
 ];
 
 /// What is inside these calls may block.

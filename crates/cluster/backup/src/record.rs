@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 use clap::{Args as _, Command};
 use data_dir::layout::{ADMIN_KUBECONFIG, SNAPSHOT_SETTINGS};
-use host::damage::{self, Format};
+use host::files::damage::{self, Format};
 use host::process::Identity;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};

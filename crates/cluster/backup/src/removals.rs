@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use apiserver::access::RemovalJournal;
 use data_dir::checks::{self, StoreKind};
 use data_dir::layout::{REMOVALS, REMOVALS_GAP};
-use host::damage::{self, FileError, Format};
+use host::files::damage::{self, FileError, Format};
 use offload::PathExt;
 use pki::access::AccessRecords;
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use data_dir::checks::{self, StoreKind};
 use data_dir::inspection::{DamagedFile, Inspection};
 use data_dir::kinds::{self, Class};
 use datastore::DatastoreFlags;
-use host::known_mounts::KnownMounts;
+use host::mount::known_mounts::KnownMounts;
 use settings::recorded::Recorded;
 
 use crate::archive::{Contents, Header, Writer};

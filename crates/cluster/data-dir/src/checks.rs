@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use host::damage::FileError;
+use host::files::damage::FileError;
 use offload::PathExt;
 
 use crate::layout::{CA, EMBEDDED_STORE, NODE_TOKEN, RESTORE_MARKER, STORE_KIND_MARKER};
@@ -36,7 +36,7 @@ pub(crate) fn exists(path: &Path) -> Result<bool> {
 }
 
 fn read_marker(path: &Path) -> Result<Option<Vec<u8>>> {
-    match host::damage::read(path) {
+    match host::files::damage::read(path) {
         // A damaged marker still shows that the directory was used.
         Err(FileError::Damaged { .. }) => Ok(Some(Vec::new())),
         read => Ok(read?),

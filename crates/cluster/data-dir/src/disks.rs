@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use api_machinery::entropy::Entropy;
-use host::known_mounts::KnownMounts;
+use host::mount::known_mounts::KnownMounts;
 use offload::PathExt;
 use serde_json::{Value, json};
 

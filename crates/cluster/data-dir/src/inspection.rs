@@ -4,7 +4,7 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use host::damage::{self, Damage, FileError, spare};
+use host::files::damage::{self, Damage, FileError, spare};
 use host::mount::{LinuxMounts, Mounts as _};
 use offload::PathExt;
 use pki::{PkiError, integrity};

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use host::damage::spare;
+use host::files::damage::spare;
 
 use crate::layout::{CA, ENCRYPTION_KEYS, SERVICE_ACCOUNT_KEY};
 

@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use host::damage::{self, Damage, FileError, Format};
+use host::files::damage::{self, Damage, FileError, Format};
 use offload::PathExt;
 use serde::Deserialize;
 use serde_json::json;

@@ -15,7 +15,7 @@ use crate::providers;
 /// The data directory's encryption keys, which are created if they are missing.
 pub fn load_encryption_keys(data_dir: &Path) -> Result<Encryption> {
     let path = data_dir.join(ENCRYPTION_KEYS);
-    if let Some(bytes) = host::damage::read(&path)?
+    if let Some(bytes) = host::files::damage::read(&path)?
         && let Err(error) = EncryptionKey::parse_all(&path, &String::from_utf8_lossy(&bytes))
     {
         anyhow::bail!("{error}, so it is damaged. {}", Remedy::SharedKey.text(Path::new(ENCRYPTION_KEYS)));

@@ -50,7 +50,7 @@ async fn copy_entry(from: &Path, to: &Path) -> Result<()> {
 
     let partial = directory.join(".importing");
     if partial.lstat().is_ok() {
-        host::remove::remove_tree(&partial).with_context(failed)?;
+        host::files::remove::remove_tree(&partial).with_context(failed)?;
     }
     let command = Command::new("cp").args(["-a", "--"]).args([from, &partial]).timeout(COPY_TIMEOUT);
     LinuxRunner.run(&command).await.with_context(failed)?;

@@ -201,7 +201,7 @@ mod tests {
         for _ in 0..2 {
             protect(root).expect("protected");
             assert_eq!(fs::read_to_string(root.join(&rows)).expect("the same path"), "rows");
-            host::remove::remove_tree(&root.join("var/lib/rancher/k3s")).expect("removed");
+            host::files::remove::remove_tree(&root.join("var/lib/rancher/k3s")).expect("removed");
         }
 
         write(root, &rows, "of a new k3s");

@@ -73,7 +73,7 @@ pub async fn report_after_upgrade(data_dir: &Path, could_start_pods: bool, timeo
 /// Without its report, an agent runs the test again.
 pub fn discard_report(data_dir: &Path) -> Result<()> {
     let path = Report::path(data_dir);
-    host::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
+    host::files::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
 }
 
 /// Returns the first final report, or the latest one at the timeout.

@@ -20,7 +20,7 @@ pub fn protect() {
 
 fn lower_score() -> io::Result<()> {
     if offload::fs::read_to_string("/proc/self/oom_score_adj")?.trim() == "0" {
-        host::tunables::set_oom_score_adj(SCORE)?;
+        host::system::tunables::set_oom_score_adj(SCORE)?;
     }
     Ok(())
 }

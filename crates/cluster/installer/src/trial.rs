@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use offload::PathExt;
 use offload::fs::{File, TryLockError};
 

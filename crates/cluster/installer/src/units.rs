@@ -186,7 +186,7 @@ fn follow_links(mut path: PathBuf) -> PathBuf {
         let Some(followed) = followed else { break };
         path = followed;
     }
-    host::paths::resolve(&path).unwrap_or(path)
+    host::files::paths::resolve(&path).unwrap_or(path)
 }
 
 fn without_blocks(service: &str) -> String {
@@ -288,7 +288,7 @@ pub(crate) async fn refresh_installed() -> Result<()> {
 pub async fn refresh_own(role: &str, data_dir: &Path) -> Result<()> {
     let Some(service) = read_installed(role)? else { return Ok(()) };
     let command =
-        host::hidden_arguments::own()?.into_iter().map(quote_argument).collect::<Vec<_>>().join(" ");
+        host::process::hidden_arguments::own()?.into_iter().map(quote_argument).collect::<Vec<_>>().join(" ");
     let has_own_command = service.contains(&format!("\nExecStart={command}\n"));
     // A drop-in may have replaced the command.
     let cgroups =

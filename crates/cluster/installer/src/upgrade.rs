@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::value_ext::ValueExt;
 use clap::Args;
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use host::process::Identity;
 use join::skew;
 use offload::PathExt;
@@ -162,8 +162,8 @@ async fn upgrade_service(
     skew::check_upgrade(&from, &to)?;
     let outcome = describe_outcome(
         &unit_name(role),
-        Build { version: &from, id: &host::build_id::of(installed)? },
-        Build { version: &to, id: &host::build_id::of(&new)? },
+        Build { version: &from, id: &host::process::build_id::of(installed)? },
+        Build { version: &to, id: &host::process::build_id::of(&new)? },
     );
 
     let service = InstalledService::find(role, parse, Duration::from_secs(flags.timeout))?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::terminal::escape;
 use api_machinery::{VERSION, release};
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use host::process::ProcessError;
 use join::skew::{self, Skew};
 use offload::PathExt;

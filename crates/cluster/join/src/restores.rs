@@ -58,7 +58,7 @@ impl Position {
 
     fn write(&self, path: &Path) -> Result<()> {
         // A changed digit in the revision would make every server seem to be from before the restore.
-        let text = String::from_utf8(host::damage::with_checksum(serde_json::to_vec(self)?))?;
+        let text = String::from_utf8(host::files::damage::with_checksum(serde_json::to_vec(self)?))?;
         Ok(pki::write_if_changed(path, &text)?)
     }
 }
@@ -163,7 +163,7 @@ mod tests {
         assert!(accepts(path, "a", RESTORED));
         let fixture = include_str!("../../../testing/e2e/fixtures/node-state/last-restore.json");
         let written = std::fs::read(path.join(FILE)).expect("a record");
-        assert_eq!(written, host::damage::with_checksum(fixture.trim_end().into()));
+        assert_eq!(written, host::files::damage::with_checksum(fixture.trim_end().into()));
         std::fs::write(path.join(FILE), fixture).expect("an earlier release's record");
         assert!(!accepts(path, "a", 5_000_000));
         assert!(accepts(path, "a", RESTORED + 9) && accepts(path, "a", RESTORED), "a cache may lag");

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, Result, ensure};
 use host::process::{Command, LinuxRunner, Runner as _};
 use host::system::can_switch_user;
-use host::unprivileged::{User, give_tree};
+use host::process::unprivileged::{User, give_tree};
 use offload::PathExt;
 use offload::fs::{self, File};
 
@@ -148,7 +148,7 @@ fn copy(original: &Path, copy: &Path) -> Result<()> {
 
     let failed = || format!("cannot write {}", copy.display());
     if copy.is_directory() {
-        host::remove::remove_tree(copy).with_context(failed)?;
+        host::files::remove::remove_tree(copy).with_context(failed)?;
     }
     // Through the directory's set-group-ID bit, the file has etcd's group from its beginning.
     host::files::write_atomic(copy, &contents, 0o640).with_context(failed)

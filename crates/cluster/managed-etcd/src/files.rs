@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use api_client::options::BaseContext;
 use data_dir::kinds;
 use datastore::{DatastoreFlags, Origin};
-use host::damage::{self, FileError, Format, spare};
+use host::files::damage::{self, FileError, Format, spare};
 use pki::EtcdPki;
 use serde::{Deserialize, Serialize};
 use store::EtcdTls;
@@ -134,7 +134,7 @@ impl MemberFiles {
     /// Removes the data of a stopped member that never served or voted.
     pub fn discard_data(&self) -> Result<()> {
         let path = self.member_path("data");
-        host::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
+        host::files::remove::remove_tree(&path).with_context(|| format!("cannot remove {}", path.display()))
     }
 
     /// Removes the data and the record of such a member.

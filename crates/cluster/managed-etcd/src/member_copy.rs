@@ -93,7 +93,7 @@ async fn stop_and_remove(copy: &MemberFiles) -> Result<()> {
     if !copy.data_dir.is_present() {
         return Ok(());
     }
-    host::remove::remove_tree(&copy.data_dir)
+    host::files::remove::remove_tree(&copy.data_dir)
         .with_context(|| format!("cannot remove {}", copy.data_dir.display()))
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use async_trait::async_trait;
-use host::disk_reserve::DiskReserve;
+use host::system::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity};
 use offload::PathExt;
 use offload::fs::File;
@@ -134,7 +134,7 @@ pub async fn stop(files: &MemberFiles) -> Result<()> {
 /// Empties the log for a new member, so that [`exit`] does not find the fate of an earlier one.
 pub fn start_new_log(files: &MemberFiles) -> Result<()> {
     let path = files.log_path();
-    host::daemon_log::rotate(&path, 0).with_context(|| format!("cannot rotate {}", path.display()))
+    host::files::daemon_log::rotate(&path, 0).with_context(|| format!("cannot rotate {}", path.display()))
 }
 
 /// Which etcd is started.

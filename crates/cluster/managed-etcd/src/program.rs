@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use host::distribution::install_command;
+use host::system::distribution::install_command;
 use host::process::{Command, LinuxRunner, Runner as _};
 use offload::PathExt;
 
@@ -40,7 +40,7 @@ pub struct Unfit {
 impl Program {
     /// The `etcd` in `PATH`.
     pub async fn installed() -> Result<Program> {
-        Self::from_path(&host::access::find_program("etcd").context("etcd is not in PATH")?).await
+        Self::from_path(&host::system::access::find_program("etcd").context("etcd is not in PATH")?).await
     }
 
     async fn from_path(path: &Path) -> Result<Program> {
@@ -71,7 +71,7 @@ impl Program {
 
     /// Whether an etcd that was started from `running` is outdated. An installed program may be a wrapper, with another path.
     pub fn replaces(&self, running: &Path) -> bool {
-        !running.is_present() || (self.is_own_copy() && !host::bind_mounts::is_same_file(&self.path, running))
+        !running.is_present() || (self.is_own_copy() && !host::mount::bind_mounts::is_same_file(&self.path, running))
     }
 }
 
@@ -146,7 +146,7 @@ impl Programs {
         let reason = match async { anyhow::Ok(Program::installed().await?.check(requirement)?) }.await {
             Ok(installed) => {
                 // An earlier member's copy would take over at the next start.
-                host::remove::remove_tree(&own)
+                host::files::remove::remove_tree(&own)
                     .with_context(|| format!("cannot remove {}", own.display()))?;
                 return Ok(installed);
             }

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::terminal::escape;
-use host::damage::{self, Format};
+use host::files::damage::{self, Format};
 use serde::{Deserialize, Serialize};
 
 use crate::membership::Membership;

@@ -124,7 +124,7 @@ async fn replace_program(
     let mut previous = Programs { files: files.clone(), sources: None }.for_member().await?;
 
     let kept = own.with_extension("previous");
-    host::remove::remove_tree(&kept)?;
+    host::files::remove::remove_tree(&kept)?;
     let had_own_copy = own.is_present();
     if had_own_copy {
         offload::fs::hard_link(&own, &kept).with_context(|| format!("cannot keep {}", own.display()))?;
@@ -133,7 +133,7 @@ async fn replace_program(
 
     programs.install(staged, Some(image.name))?;
     let Err(error) = restart(files, cluster, staged.version).await else {
-        return Ok(host::remove::remove_tree(&kept)?);
+        return Ok(host::files::remove::remove_tree(&kept)?);
     };
 
     let failed = format!("etcd {} does not work: {error:#}", staged.version);
@@ -142,7 +142,7 @@ async fn replace_program(
     if had_own_copy {
         programs.install(&previous, previous_image.as_deref())?;
     } else {
-        host::remove::remove_tree(&own)?;
+        host::files::remove::remove_tree(&own)?;
     }
 
     let version = previous.version;

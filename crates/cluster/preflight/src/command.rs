@@ -122,7 +122,7 @@ fn format_findings(topics: &[(&str, Vec<Finding>)]) -> String {
 /// # Errors
 /// An agent may not change the network, which is the first thing that it does.
 pub async fn at_start(setup: &Setup) -> Result<()> {
-    if setup.api_server.is_none() && !host::access::administers_network() {
+    if setup.api_server.is_none() && !host::system::access::administers_network() {
         bail!("{}", privileges::check_capabilities(setup));
     }
 
@@ -171,7 +171,7 @@ pub async fn firewall_problems(setup: &Setup, between_nodes: bool) -> Vec<Findin
 pub fn check_local_cluster(etcd: bool, runtime: Runtime) -> Vec<Finding> {
     let node = Node {
         runtime,
-        cni_plugins: Some(host::distribution::cni_plugins_dir()),
+        cni_plugins: Some(host::system::distribution::cni_plugins_dir()),
         kube_proxy: true,
         ..Node::default()
     };

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use api_machinery::value_ext::ValueExt;
-use host::ip_family::IpFamily;
-use host::iptables::{Backend, Iptables};
+use host::network::ip_family::IpFamily;
+use host::network::iptables::{Backend, Iptables};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use serde_json::Value;
 
@@ -62,7 +62,7 @@ pub enum Traffic {
 }
 
 pub async fn check(setup: &Setup, traffic: Traffic) -> Vec<Finding> {
-    if !host::access::administers_network() {
+    if !host::system::access::administers_network() {
         return vec![Finding::unknown("only root can read the firewall's rules")];
     }
 

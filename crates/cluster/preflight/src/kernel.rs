@@ -114,7 +114,7 @@ pub fn try_overlay(setup: &Setup, node: &Node) -> Option<Finding> {
     if matches!(node.runtime, Runtime::External(_)) {
         return None;
     }
-    if !host::access::administers_system() {
+    if !host::system::access::administers_system() {
         return Some(Finding::unknown("only root can try overlayfs"));
     }
 

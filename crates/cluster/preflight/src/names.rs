@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use api_machinery::names::{is_dns1123_subdomain, is_valid_label_value};
-use host::links::LinkError;
+use host::network::links::LinkError;
 
 use crate::finding::Finding;
 use crate::setup::Setup;
@@ -48,7 +48,7 @@ fn check_cluster_domain(domain: &str) -> Option<Finding> {
 }
 
 async fn check_node_address(address: IpAddr) -> Finding {
-    match host::links::underlay(address).await {
+    match host::network::links::underlay(address).await {
         Ok(_) if address.is_loopback() => Finding::warning(
             format!("the node's address {address} cannot be reached from pods or other nodes"),
             "Give the machine an address, or pass --node-ip.",

@@ -1,7 +1,7 @@
 //! Tries each kind of nftables rule that a node writes. That depends on the kernel's modules and on the version of nft.
 
-use host::distribution::install_command;
-use host::nft::{Nft, NftError, NftProgram};
+use host::system::distribution::install_command;
+use host::network::nft::{Nft, NftError, NftProgram};
 
 use crate::finding::Finding;
 use crate::setup::{Node, Runtime};
@@ -83,10 +83,10 @@ async fn write_and_delete(samples: &[Sample]) -> Result<(), NftError> {
 /// Returns a failure for each feature whose rules are refused, or else one finding.
 pub async fn try_packet_rules(node: &Node) -> Vec<Finding> {
     let samples = samples(node);
-    if samples.is_empty() || (!node.kube_proxy && host::access::find_program("nft").is_none()) {
+    if samples.is_empty() || (!node.kube_proxy && host::system::access::find_program("nft").is_none()) {
         return vec![Finding::unknown("this node writes no nftables rules")];
     }
-    if !host::access::administers_network() {
+    if !host::system::access::administers_network() {
         return vec![Finding::unknown("only root can try packet rules")];
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use host::access;
+use host::system::access;
 use offload::PathExt;
 
 use crate::finding::Finding;

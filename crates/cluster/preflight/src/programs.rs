@@ -4,8 +4,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
-use host::access::{find_program, is_executable};
-use host::distribution::install_command;
+use host::system::access::{find_program, is_executable};
+use host::system::distribution::install_command;
 use offload::PathExt;
 
 use crate::finding::Finding;
@@ -65,7 +65,7 @@ pub fn check_program(name: &str, package: &str, required: bool, consequence: &st
     match find_program(name) {
         Some(path) => Finding::passed(path.display().to_string()),
         None => {
-            let (problem, verb) = match host::access::NotExecutable::find(name) {
+            let (problem, verb) = match host::system::access::NotExecutable::find(name) {
                 Some(file) => (file.to_string(), "Correct that, or reinstall"),
                 None => (format!("{name} is not in PATH"), "Install"),
             };

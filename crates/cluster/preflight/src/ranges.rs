@@ -3,8 +3,8 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use api_machinery::range::Range;
-use host::links::LinkError;
-use host::resolv_conf::ResolvConf;
+use host::network::links::LinkError;
+use host::network::resolv_conf::ResolvConf;
 
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, VXLAN_DEVICE};
@@ -73,7 +73,7 @@ async fn read_routes(route_protocol: u8) -> Result<Vec<Route>, LinkError> {
     let mut routes: Vec<Route> =
         v4.lines().filter_map(parse_ipv4_route).chain(v6.lines().filter_map(parse_ipv6_route)).collect();
 
-    let own = host::links::overlay_state(VXLAN_DEVICE, route_protocol).await?;
+    let own = host::network::links::overlay_state(VXLAN_DEVICE, route_protocol).await?;
     let own: Vec<String> = own.routes.iter().map(|route| route.destination.to_string()).collect();
     routes.retain(|route| !own.contains(&route.destination.to_string()));
     Ok(routes)

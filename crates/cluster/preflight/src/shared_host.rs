@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use host::network::bridge_filter_sysctl;
-use host::tunables::sysctl;
+use host::system::tunables::sysctl;
 
 use crate::finding::{Finding, or_passed};
 use crate::setup::{Node, Runtime};

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 
 use api_machinery::range::Range;
-use host::wireguard::{self, WireGuardError};
+use host::network::wireguard::{self, WireGuardError};
 
 use crate::setup::WIREGUARD_DEVICE;
 use crate::{ports, ranges};

@@ -7,7 +7,7 @@ use api_machinery::clock::rfc3339;
 use api_machinery::terminal::escape;
 use data_dir::inspection::Inspection;
 use data_dir::kinds::Role;
-use host::damage::FileError;
+use host::files::damage::FileError;
 use jiff::Timestamp;
 use pki::rotation::{CertificateInfo, certificates};
 use serde::Serialize;
@@ -69,7 +69,7 @@ pub fn rows(data_dir: &Path, now: Timestamp) -> Result<Vec<Row>> {
         for name in list_certificate_files(&data_dir.join(directory))? {
             let file = format!("{directory}/{name}");
             let path = data_dir.join(&file);
-            let bytes = match host::damage::read(&path) {
+            let bytes = match host::files::damage::read(&path) {
                 Err(FileError::Damaged { .. }) => Vec::new(),
                 read => read?.unwrap_or_default(),
             };

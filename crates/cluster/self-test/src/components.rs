@@ -2,7 +2,7 @@
 
 use std::io;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use pod_rules::node_problems::{PACKET_RULES_PROBLEM, POD_NETWORK_PROBLEM, PROCESS_PROBLEM};
 
 use crate::findings::Finding;
@@ -46,9 +46,9 @@ pub fn failed_repairs(node: &TestedNode) -> Vec<Finding> {
 
     for cidr in &node.settings.pod_cidrs {
         let family = if cidr.is_v4() { IpFamily::V4 } else { IpFamily::V6 };
-        let path = host::forwarding::sysctl_name(family);
+        let path = host::network::forwarding::sysctl_name(family);
         let name = path.replace('/', ".");
-        // `host::tunables::sysctl` drops the error's number, from which the remedy follows.
+        // `host::system::tunables::sysctl` drops the error's number, from which the remedy follows.
         match offload::fs::read_to_string(format!("/proc/sys/{path}")) {
             Ok(value) if value.trim() == "0" => {}
             Ok(_) => continue,

@@ -121,7 +121,7 @@ async fn prepare_image(node: &TestedNode) -> Result<&'static str> {
         return Ok(PAUSE_IMAGE);
     }
 
-    let program = Content::File { bytes: host::pause::PAUSE.to_vec(), mode: 0o755 };
+    let program = Content::File { bytes: host::process::pause::PAUSE.to_vec(), mode: 0o755 };
     let image = Image {
         name: IMAGE.to_owned(),
         files: vec![ImageFile { path: "self-test".to_owned(), content: program }],

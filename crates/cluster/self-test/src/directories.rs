@@ -76,7 +76,7 @@ fn find_failure(directories: &[PathBuf], witness: &Path) -> Option<Finding> {
 /// A directory that is missing is created with the next pod, unless a broken link is in its place.
 fn check_nearest_existing(directory: &Path) -> io::Result<()> {
     for ancestor in directory.ancestors() {
-        match host::access::check_accepts_files(ancestor) {
+        match host::system::access::check_accepts_files(ancestor) {
             Err(error)
                 if error.kind() == ErrorKind::NotFound
                     && offload::fs::symlink_metadata(ancestor).is_err() => {}

@@ -2,8 +2,8 @@
 
 use anyhow::Result;
 use futures::FutureExt;
-use host::links::Monitor;
-use host::nft::NftProgram;
+use host::network::links::Monitor;
+use host::network::nft::NftProgram;
 use tokio::sync::mpsc;
 
 use crate::node::TestedNode;

@@ -101,14 +101,14 @@ pub async fn node_addresses(node: &TestedNode) -> Result<Vec<IpAddr>> {
 async fn find_peers(node: &TestedNode) -> Result<Vec<Peer>> {
     let api = Api::<Node>::all(node.context.client.clone());
     let nodes = api.list(&ListParams::default().limit(MAX_LISTED_NODES)).await?.items;
-    let routes = host::links::overlay_state(DEVICE, PROTOCOL).await?.routes;
+    let routes = host::network::links::overlay_state(DEVICE, PROTOCOL).await?.routes;
 
     let peers = nodes.iter().filter_map(|other| peer_of(other, node, &routes));
     Ok(peers.filter(|peer| peer.name != node.settings.name).collect())
 }
 
 /// `None` unless the Node is Ready, and has an internal address and a pod CIDR.
-fn peer_of(other: &Node, node: &TestedNode, routes: &[host::links::Route]) -> Option<Peer> {
+fn peer_of(other: &Node, node: &TestedNode, routes: &[host::network::links::Route]) -> Option<Peer> {
     let status = other.status.as_ref()?;
     let conditions = status.conditions.as_ref()?;
     if !conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True") {

@@ -53,7 +53,7 @@ pub fn remove(pods: &PodSettings) -> Result<()> {
             continue;
         }
         host::mount::unmount_under(&LinuxMounts, directory)
-            .and_then(|()| host::remove::remove_tree(directory))
+            .and_then(|()| host::files::remove::remove_tree(directory))
             .with_context(|| format!("failed to remove {}", directory.display()))?;
     }
     Ok(())

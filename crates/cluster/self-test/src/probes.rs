@@ -5,9 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::ip_family::IpFamily;
-use host::links::in_namespace;
-use host::ping;
+use host::network::ip_family::IpFamily;
+use host::network::links::in_namespace;
+use host::network::ping;
 use offload::fs::File;
 use simple_dns::{CLASS, Name, Packet, Question, RCODE, TYPE};
 

@@ -160,7 +160,7 @@ async fn add_service(
             reason = "it listens in the test's sandbox, where no Service takes a port"
         )]
         let listen = || TcpListener::bind((endpoint, TestService::PORT));
-        listeners.push(offload::in_place(|| host::links::in_namespace(&receiver.network, listen))??);
+        listeners.push(offload::in_place(|| host::network::links::in_namespace(&receiver.network, listen))??);
         routes.push(TestRoute { cluster_ip, endpoint });
 
         let name =
@@ -249,7 +249,7 @@ pub async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<O
 
     let network = File::open(host_setup::cni_config::namespace_of_sandbox(&details)?)?;
     let has_address =
-        offload::in_place(|| host::links::in_namespace(&network, || host::links::can_bind(addresses[0])))?;
+        offload::in_place(|| host::network::links::in_namespace(&network, || host::network::links::can_bind(addresses[0])))?;
     if !has_address {
         return Ok(None);
     }

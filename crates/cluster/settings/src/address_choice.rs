@@ -3,8 +3,8 @@
 
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
-use host::links::{HostAddress, Reach};
+use host::network::ip_family::IpFamily;
+use host::network::links::{HostAddress, Reach};
 
 /// How many addresses a node remembers. There is at most one for each link and IP family.
 const MAX_KNOWN: usize = 8;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use host::links::{HostAddress, Monitor, Reach};
+use host::network::links::{HostAddress, Monitor, Reach};
 use serde_json::{Value, json};
 
 use crate::address_choice::{Candidates, KnownAddress, Standing};
@@ -53,7 +53,7 @@ impl AddressTracker {
                 let on_link = |address| HostAddress { address, link: name.to_owned(), reach: Reach::Link };
                 Interface::find(name)?.addresses.into_iter().map(on_link).collect()
             }
-            None => host::links::host_addresses()?,
+            None => host::network::links::host_addresses()?,
         };
 
         let mut cidrs = self.flags.configured_cidrs().to_vec();

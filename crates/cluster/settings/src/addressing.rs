@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::range::{Range, check_no_overlap};
 use clap::Args;
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use host::network::NodeRanges;
 
 use crate::address_choice::Candidates;
@@ -75,7 +75,7 @@ impl AddressingFlags {
         // Errors are ignored here, since the fallback reports why addresses cannot be listed.
         let mut found = Vec::new();
         for range in given {
-            if let Ok(Some(address)) = host::links::primary_address(family_of(range)) {
+            if let Ok(Some(address)) = host::network::links::primary_address(family_of(range)) {
                 found.push(address);
             }
         }

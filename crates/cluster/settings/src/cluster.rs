@@ -216,7 +216,7 @@ impl ClusterSettings {
 
     fn read(path: &Path) -> Option<Self> {
         let bytes = offload::fs::read(path).ok()?;
-        if let Ok(mut copy) = host::damage::decode_json::<Value>(path, &bytes, None)
+        if let Ok(mut copy) = host::files::damage::decode_json::<Value>(path, &bytes, None)
             && copy["format"] == COPY_FORMAT
             && let Ok(values) = serde_json::from_value(copy["settings"].take())
         {
@@ -229,7 +229,7 @@ impl ClusterSettings {
 
     fn save(&self, path: &Path) -> Result<()> {
         let text = json!({"format": COPY_FORMAT, "settings": self.0}).to_string();
-        host::files::write_atomic(path, &host::damage::with_checksum(text.into_bytes()), 0o600)
+        host::files::write_atomic(path, &host::files::damage::with_checksum(text.into_bytes()), 0o600)
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
@@ -515,7 +515,7 @@ async fn fetch_within(client: &kube::Client, timeout: Duration) -> Result<Option
 /// Returns only if the program cannot be run.
 pub fn restart_process() -> anyhow::Error {
     // The file may be 0.5 by now, which would take the placeholder of a hidden token for the token.
-    let mut words = match host::hidden_arguments::own() {
+    let mut words = match host::process::hidden_arguments::own() {
         Ok(words) => words.into_iter(),
         Err(error) => return error.into(),
     };

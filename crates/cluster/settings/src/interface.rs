@@ -37,10 +37,10 @@ impl Interface {
 }
 
 /// On a thread of its own, because flags are parsed both outside and inside the async runtime.
-fn list_links() -> Result<Vec<host::links::Link>> {
+fn list_links() -> Result<Vec<host::network::links::Link>> {
     let list = || -> Result<_> {
         let runtime = tokio::runtime::Builder::new_current_thread().build()?;
-        Ok(runtime.block_on(host::links::all())?)
+        Ok(runtime.block_on(host::network::links::all())?)
     };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, list)?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, ensure};
 use api_machinery::entropy::Entropy;
 use futures::future::BoxFuture;
-use host::confinement::{Confinement, View};
-use host::distribution::install_command;
+use host::process::confinement::{Confinement, View};
+use host::system::distribution::install_command;
 use host::process::{Command, LinuxRunner, Output, Runner as _};
 use http::{Request, Response, StatusCode};
 use http_connection::{Body, Handler};
@@ -88,7 +88,7 @@ impl ResticSources {
 
     /// Removes the caches that a crash has left.
     pub(crate) fn clear_work_dirs(&self, side: Side) {
-        if let Err(error) = host::remove::remove_tree(&self.work_dirs(side)) {
+        if let Err(error) = host::files::remove::remove_tree(&self.work_dirs(side)) {
             tracing::warn!(%error, "failed to remove restic's earlier caches");
         }
     }
@@ -96,7 +96,7 @@ impl ResticSources {
     /// The installed restic, or else a copy from its image.
     pub(crate) async fn find(&self) -> Result<Program> {
         let installed = async {
-            Program::at(host::access::find_program("restic").context("restic is not in PATH")?).await
+            Program::at(host::system::access::find_program("restic").context("restic is not in PATH")?).await
         };
         let reason = match installed.await {
             Ok(program) => return Ok(program),
@@ -142,7 +142,7 @@ impl Restic {
         backend: Backend,
         entropy: &Entropy,
     ) -> Result<Restic> {
-        host::remove::remove_tree(&work_dir)?;
+        host::files::remove::remove_tree(&work_dir)?;
         offload::fs::create_dir_all_with_mode(work_dir.join("root/data"), 0o700)
             .with_context(|| format!("cannot create {}", work_dir.display()))?;
 
@@ -205,7 +205,7 @@ impl Restic {
 
 impl Drop for Restic {
     fn drop(&mut self) {
-        if let Err(error) = host::remove::remove_tree(&self.work_dir) {
+        if let Err(error) = host::files::remove::remove_tree(&self.work_dir) {
             tracing::warn!(%error, "failed to remove restic's cache");
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use async_trait::async_trait;
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use host::process::{Daemon, Identity};
 use offload::fs::File;
 use supervisor::{Reports, Supervised};

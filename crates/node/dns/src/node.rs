@@ -8,7 +8,7 @@ use anyhow::Result;
 use api_client::api::Object;
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context, ObjectKey};
-use host::nft::{Nft, NftError, NftProgram};
+use host::network::nft::{Nft, NftError, NftProgram};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use supervisor::Supervisor;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, anyhow};
 use clap::Args;
-use host::resolv_conf::ResolvConf;
+use host::network::resolv_conf::ResolvConf;
 
 /// Where names outside the cluster are resolved.
 #[derive(Args, Clone, Debug, Default)]

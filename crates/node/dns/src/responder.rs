@@ -39,7 +39,7 @@ pub(crate) struct Responder {
 impl Responder {
     pub fn new(config: ResponderConfig, entropy: Entropy) -> Self {
         let path = if config.resolv_conf.as_os_str().is_empty() {
-            host::resolv_conf::DEFAULT_PATH.into()
+            host::network::resolv_conf::DEFAULT_PATH.into()
         } else {
             config.resolv_conf.clone()
         };

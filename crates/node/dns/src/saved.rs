@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hasher as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use host::damage;
+use host::files::damage;
 use offload::PathExt;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -180,7 +180,7 @@ pub fn conflicting_config(directory: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Removes the configuration from a runtime's directory, if it is a copy of the one in `own`.
 pub fn uninstall(own: &Path, directory: &Path) -> io::Result<()> {
-    if host::bind_mounts::is_same_file(own, directory) {
+    if host::mount::bind_mounts::is_same_file(own, directory) {
         return Ok(());
     }
 

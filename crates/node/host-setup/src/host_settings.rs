@@ -2,7 +2,7 @@
 
 use anyhow::{anyhow, bail};
 use host::cgroup::Hierarchy;
-use host::tunables;
+use host::system::tunables;
 
 /// The kernel parameters that upstream's `setupKernelTunables` expects.
 const KERNEL_DEFAULTS: [(&str, i64); 6] = [

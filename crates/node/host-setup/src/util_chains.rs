@@ -18,8 +18,8 @@ pub async fn sync_iptables_chains() {
 }
 
 async fn create_missing_chains() -> Result<(), ProcessError> {
-    match missing_chains(&host::iptables::save().await?) {
-        Some(script) => host::iptables::restore(&script, |_| {}).await,
+    match missing_chains(&host::network::iptables::save().await?) {
+        Some(script) => host::network::iptables::restore(&script, |_| {}).await,
         None => Ok(()),
     }
 }

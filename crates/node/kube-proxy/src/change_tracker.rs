@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use api_client::informer::{Change, Informer};
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use host::network::parse_cidr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{Node, Service};

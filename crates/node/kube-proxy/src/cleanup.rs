@@ -1,9 +1,9 @@
 //! Removes the rules of other proxy modes after a mode switch. While two modes coexist both translate alike, so new
 //! connections work throughout. Connections through IPVS are cut when it is cleared.
 
-use host::ip_family::IpFamily;
-use host::iptables;
-use host::nft::{Nft, NftProgram};
+use host::network::ip_family::IpFamily;
+use host::network::iptables;
+use host::network::nft::{Nft, NftProgram};
 use host::process::ProcessError;
 use tokio_util::task::TaskTracker;
 
@@ -13,7 +13,7 @@ use crate::rules::TABLE;
 
 /// Cleans up after every mode but this one. `nftables` and `ipvs` share one table, which an ordinary sync converts.
 pub async fn remove_other_modes(mode: ProxyMode) -> Result<(), ApplyError> {
-    if mode != ProxyMode::Ipvs && host::ipvs::clear().await? {
+    if mode != ProxyMode::Ipvs && host::network::ipvs::clear().await? {
         tracing::info!("removed virtual services left by ipvs mode");
     }
 

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use host::ip_family::IpFamily;
-use host::nft::conntrack as kernel;
+use host::network::ip_family::IpFamily;
+use host::network::nft::conntrack as kernel;
 use small_code::CollectBTree;
 
 use crate::plan::{Backend, Changes, Frontend, Plan, PortPlan, Protocol};

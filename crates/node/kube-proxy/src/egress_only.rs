@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use api_client::Context;
-use host::nft::NftProgram;
+use host::network::nft::NftProgram;
 
 use crate::nftables::Nftables;
 use crate::plan::{Changes, Plan, Ranges};

@@ -9,8 +9,8 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use host::nft::{Nft, NftProgram};
-use host::tunables::sysctl;
+use host::network::nft::{Nft, NftProgram};
+use host::system::tunables::sysctl;
 use small_code::CollectBTree;
 use tokio::sync::mpsc;
 
@@ -95,11 +95,11 @@ impl Iptables {
         if script.is_empty() {
             return Ok(());
         }
-        Ok(host::iptables::restore(script, |process| self.nft.ignore_changes_by(process)).await?)
+        Ok(host::network::iptables::restore(script, |process| self.nft.ignore_changes_by(process)).await?)
     }
 
     async fn full_sync(&mut self) -> Result<(), ApplyError> {
-        let listing = host::iptables::save().await?;
+        let listing = host::network::iptables::save().await?;
         let mut saved = parse_saved_rules(&listing);
         saved.may_be_outdated = !self.is_written;
         self.restore(&repair_script(&saved, &self.desired_chains())).await?;
@@ -127,7 +127,7 @@ impl Proxier for Iptables {
     }
 
     async fn install_base_rules(&mut self) -> Result<(), ApplyError> {
-        let saved = parse_saved_rules(&host::iptables::save().await?);
+        let saved = parse_saved_rules(&host::network::iptables::save().await?);
         if saved.chains.keys().any(|(_, name)| is_own_chain(name)) {
             return Ok(());
         }
@@ -296,7 +296,7 @@ fn repair_script(saved: &SavedRules, wanted: &Chains) -> String {
 pub fn is_own_chain(name: &str) -> bool {
     CHAIN_PREFIXES.iter().any(|ours| name.starts_with(ours))
         && !layout::is_kubelet_chain(name)
-        && !name.starts_with(host::iptables::ALLOW_CHAIN_PREFIX)
+        && !name.starts_with(host::network::iptables::ALLOW_CHAIN_PREFIX)
 }
 
 #[cfg(test)]

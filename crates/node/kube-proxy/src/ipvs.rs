@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use host::ipvs::{Addresses, Change, Ipvs as VirtualServer, Services, VirtualService};
-use host::nft::Nft;
+use host::network::ipvs::{Addresses, Change, Ipvs as VirtualServer, Services, VirtualService};
+use host::network::nft::Nft;
 use small_code::{CollectBTree, SpawnBoxed};
 use tokio::sync::mpsc;
 use tokio::time::Instant;

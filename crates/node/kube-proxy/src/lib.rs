@@ -37,10 +37,10 @@ use api_client::Api;
 use api_client::Context;
 use api_client::informer::{Informer, Selection};
 use api_client::selector;
-use host::ip_family::IpFamily;
-use host::ipvs::{Ipvs as _, IpvsError, Kernel};
-use host::nft::NftProgram;
-use host::tunables::keep_sysctls;
+use host::network::ip_family::IpFamily;
+use host::network::ipvs::{Ipvs as _, IpvsError, Kernel};
+use host::network::nft::NftProgram;
+use host::system::tunables::keep_sysctls;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::{self as core, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -177,7 +177,7 @@ pub async fn run(context: Context, mut config: Config, nft: Arc<NftProgram>) -> 
         }
     };
     let ipvs_sysctls = match config.mode {
-        ProxyMode::Ipvs => host::ipvs::required_sysctls(config.ipvs.strict_arp),
+        ProxyMode::Ipvs => host::network::ipvs::required_sysctls(config.ipvs.strict_arp),
         _ => Vec::new(),
     };
     let conntrack = config.conntrack.clone();

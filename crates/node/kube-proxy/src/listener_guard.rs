@@ -9,8 +9,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use host::ip_family::IpFamily;
-use host::nft::{Nft, NftError};
+use host::network::ip_family::IpFamily;
+use host::network::nft::{Nft, NftError};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use transport::reservation::{self, Reservation};

@@ -5,9 +5,9 @@
 //! (CVE-2020-8558). So it is on only while a table drops those packets. The table is not the proxy's own, because it
 //! must stay when a version without this feature rewrites that.
 
-use host::ip_family::IpFamily;
-use host::nft::{Nft, NftError};
-use host::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
+use host::network::ip_family::IpFamily;
+use host::network::nft::{Nft, NftError};
+use host::system::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
 use tokio::sync::mpsc;
 
 const TABLE: &str = "skiff-localnet";

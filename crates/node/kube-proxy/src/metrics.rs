@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use instrumentation::{Counter, Gauge, Histogram, KUBE_PROXY, exponential_buckets};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::jiff::Timestamp;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use host::nft::netlink::{Change, ElementChange, Verdict};
-use host::nft::{Nft, NftError};
+use host::network::nft::netlink::{Change, ElementChange, Verdict};
+use host::network::nft::{Nft, NftError};
 use k8s_openapi::serde_json::Value as Json;
 use tokio::sync::mpsc;
 

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::ops::Deref;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{self as core, LoadBalancerIngress, LoadBalancerStatus, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::node_services::{has_serving_endpoint, ingress, is_granted, is_on_node_addresses};

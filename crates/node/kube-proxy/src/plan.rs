@@ -11,7 +11,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use host::network::{NetworkError, parse_cidr, parse_cidrs};
 use ipnet::IpNet;
 use small_code::CollectBTree;

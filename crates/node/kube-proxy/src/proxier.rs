@@ -3,8 +3,8 @@
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
-use host::ipvs::IpvsError;
-use host::nft::NftError;
+use host::network::ipvs::IpvsError;
+use host::network::nft::NftError;
 use host::process::ProcessError;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

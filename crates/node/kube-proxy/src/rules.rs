@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 
 pub use build::{Fragment, SharedObject, base, fragment};
 pub use element::{Key, MapName, Value, octets};

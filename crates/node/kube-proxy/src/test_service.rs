@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

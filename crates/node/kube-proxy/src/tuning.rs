@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use host::tunables::{SysctlError, ensure_sysctl, restore_sysctl, sysctl};
+use host::system::tunables::{SysctlError, ensure_sysctl, restore_sysctl, sysctl};
 
 /// Upstream's defaults. The kernel's own limit depends on memory: with 1 GiB, 64 new connections a second exhaust it.
 const DEFAULT_MAX_PER_CORE: u32 = 32_768;

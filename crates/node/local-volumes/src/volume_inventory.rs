@@ -10,8 +10,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use host::damage;
-use host::known_mounts::is_volatile;
+use host::files::damage;
+use host::mount::known_mounts::is_volatile;
 use offload::fs::Metadata;
 use offload::{IoMutex, PathExt};
 use serde::{Deserialize, Serialize};

@@ -157,7 +157,7 @@ pub const PAUSE_IMAGE: &str = "skiff.local/pause:1";
 pub fn pause_image(architecture: &str) -> io::Result<Vec<u8>> {
     let file = ImageFile {
         path: "pause".into(),
-        content: Content::File { bytes: host::pause::PAUSE.to_vec(), mode: 0o755 },
+        content: Content::File { bytes: host::process::pause::PAUSE.to_vec(), mode: 0o755 },
     };
     let image = Image {
         name: PAUSE_IMAGE.into(),
@@ -202,7 +202,7 @@ mod tests {
         let layer = blob(&manifest["layers"][0]["digest"]);
         let docker: Value = serde_json::from_slice(&found["manifest.json"]).expect("json");
         assert_eq!(&found[docker[0]["Layers"][0].as_str().expect("a path")], layer);
-        assert_eq!(entries(layer)["pause"], host::pause::PAUSE);
+        assert_eq!(entries(layer)["pause"], host::process::pause::PAUSE);
         assert_eq!(packed, pause_image("amd64").expect("packed"), "equal images, equal bytes");
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
 use host::containers::installed;
-use host::damage::{self, FileError, Format};
+use host::files::damage::{self, FileError, Format};
 use host::process::Daemon;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};

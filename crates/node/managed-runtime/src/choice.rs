@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail};
 use api_machinery::shell::ShellCommand;
 use host::cgroup::Hierarchy;
-use host::damage::{self, FileError, Format};
+use host::files::damage::{self, FileError, Format};
 use host::mount::{LinuxMounts, Mounts as _};
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
@@ -127,7 +127,7 @@ pub fn check_change(config: &RuntimeConfig) -> anyhow::Result<()> {
 
 /// `/var/run` is a link to `/run`.
 fn is_same_socket(first: &Path, second: &Path) -> bool {
-    let resolve = |path: &Path| host::paths::resolve(path).unwrap_or_else(|_| path.to_owned());
+    let resolve = |path: &Path| host::files::paths::resolve(path).unwrap_or_else(|_| path.to_owned());
     resolve(first) == resolve(second)
 }
 
@@ -170,7 +170,7 @@ fn has_running_pods(kind: RuntimeKind, data_dir: &Path) -> io::Result<bool> {
         RuntimeKind::Containerd => &["state"],
     };
     for name in state_dirs {
-        let directory = host::paths::resolve(&daemon_of(kind, data_dir).directory.join(name))?;
+        let directory = host::files::paths::resolve(&daemon_of(kind, data_dir).directory.join(name))?;
         if LinuxMounts.under(&directory)?.iter().any(|mount| *mount != directory) {
             return Ok(true);
         }
@@ -200,7 +200,7 @@ pub async fn remember(config: &RuntimeConfig) -> Result<(), DaemonError> {
         // After a reboot its sandboxes still hold their addresses, and nothing would release them.
         if previous.endpoint.is_none() {
             let addresses = Layout::under(data_dir).ipam_dir();
-            host::remove::remove_tree(&addresses).map_err(DaemonError::file(&addresses))?;
+            host::files::remove::remove_tree(&addresses).map_err(DaemonError::file(&addresses))?;
         }
         tracing::warn!(
             directory = %daemon.directory.display(),

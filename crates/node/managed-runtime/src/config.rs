@@ -49,7 +49,7 @@ impl RuntimeConfig {
             builtin: BuiltinSettings::default(),
             managed: ManagedSettings::default(),
             containerd_additions: ContainerdAdditions::default(),
-            cni_plugins: host::distribution::cni_plugins_dir(),
+            cni_plugins: host::system::distribution::cni_plugins_dir(),
             external_cni: false,
             standard_paths: false,
             cgroup_driver: Driver::default(),

@@ -12,7 +12,7 @@ use api_client::events::{EventType, Recorder, reference};
 use api_client::informer::Informer;
 use api_client::problem::{Problem, ProblemReporter, REPEAT_INTERVAL};
 use api_client::{Api, Context};
-use host::nft::{Nft, NftProgram};
+use host::network::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::ListParams;
 use offload::PathExt;

@@ -4,7 +4,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use api_machinery::range::Range;
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use small_code::StableSort;
 
 /// `::ffff:0:0/96`.

@@ -4,10 +4,10 @@ use std::io::{self, ErrorKind};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use host::network::{FilteredBridges, load_bridge_filter};
-use host::nft::conntrack::{self, Flow};
-use host::nft::{Nft, NftError, NftProgram};
+use host::network::nft::conntrack::{self, Flow};
+use host::network::nft::{Nft, NftError, NftProgram};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use small_code::CollectBTree;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use small_code::{CollectBTree, StableSort};
 
 use crate::intervals::Intervals;

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use small_code::CollectBTree;
 
 use crate::intervals::{self, Intervals};

@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use host::damage::{self, FileError};
+use host::files::damage::{self, FileError};
 use offload::PathExt;
 use small_code::StableSort;
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use host::known_mounts::KnownMounts;
+use host::mount::known_mounts::KnownMounts;
 use host::mount::Mounts;
 use offload::PathExt;
 use pod_rules::local_path::PRIVATE_DIRECTORY;
@@ -188,14 +188,14 @@ pub fn resolve_plugin_path(data_dir: &Path, path: &Path) -> Option<PathBuf> {
 
 /// Whether this node's directories are in upstream's root, for programs on the host too.
 pub fn has_upstream_root(data_dir: &Path) -> bool {
-    host::bind_mounts::is_same_file(
+    host::mount::bind_mounts::is_same_file(
         &agent_dir_in(data_dir).join("pods"),
         &Path::new(UPSTREAM_ROOT).join("pods"),
     )
 }
 
 pub fn is_upstream_root(data_dir: &Path) -> bool {
-    host::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
+    host::files::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
 }
 
 pub const DEVICE_PLUGINS_DIR: &str = "device-plugins";
@@ -214,7 +214,7 @@ pub fn resolve_kubelet_path(data_dir: &Path, path: &Path) -> PathBuf {
 /// Removes a directory tree after unmounting everything in it, so that no volume's data is deleted.
 pub fn unmount_and_remove(mounts: &dyn Mounts, directory: &Path) -> std::io::Result<()> {
     host::mount::unmount_under(mounts, directory)?;
-    host::remove::remove_tree(directory)
+    host::files::remove::remove_tree(directory)
 }
 
 /// A path without `.`, `..`, and leading, repeated or trailing slashes. Links are not followed.

@@ -55,7 +55,7 @@ pub fn erase(data_dir: &Path) -> io::Result<()> {
             tracing::warn!(%error, path = %key.display(), "failed to overwrite the key before removing it");
         }
     }
-    host::remove::remove_tree(&directory)?;
+    host::files::remove::remove_tree(&directory)?;
     tracing::info!(path = %directory.display(), "erased the saved pods and Secrets");
     Ok(())
 }
@@ -106,7 +106,7 @@ impl Directory {
                         tracing::warn!(%error, path = %entry.path().display(), "removing a damaged file of --offline-pods");
                         is_damaged = true;
                     }
-                    host::remove::remove_tree(&entry.path())?;
+                    host::files::remove::remove_tree(&entry.path())?;
                 }
             }
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use host::links::{Change, Neighbour, OverlayState, Route, Vxlan};
+use host::network::links::{Change, Neighbour, OverlayState, Route, Vxlan};
 
 use crate::plan::{DEVICE, Device, PROTOCOL, Plan, VXLAN_ID, VXLAN_PORT, WIREGUARD_DEVICE};
 

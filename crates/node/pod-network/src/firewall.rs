@@ -11,9 +11,9 @@ use std::sync::Arc;
 
 use api_client::informer::{Informer, Selection};
 use api_client::{Api, Context};
-use host::ip_family::IpFamily;
-use host::iptables::{Iptables, TableMonitor};
-use host::nft::NftError;
+use host::network::ip_family::IpFamily;
+use host::network::iptables::{Iptables, TableMonitor};
+use host::network::nft::NftError;
 use host::process::ProcessError;
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::ServiceCIDR;

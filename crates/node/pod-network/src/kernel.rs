@@ -1,6 +1,6 @@
 //! Brings the kernel's overlay device and routes in line with a plan.
 
-use host::links::{self, LinkError};
+use host::network::links::{self, LinkError};
 
 use crate::difference::difference;
 use crate::plan::{DEVICE, PROTOCOL, Plan};

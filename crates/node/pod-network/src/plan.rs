@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use host::arp::MacAddress;
-use host::links::{Neighbour, Route, Underlay};
+use host::network::arp::MacAddress;
+use host::network::links::{Neighbour, Route, Underlay};
 use host::network::parse_cidr;
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;

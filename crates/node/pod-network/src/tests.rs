@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use host::links::{Change, Neighbour, OverlayState, Route, Underlay, Vxlan};
+use host::network::links::{Change, Neighbour, OverlayState, Route, Underlay, Vxlan};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 

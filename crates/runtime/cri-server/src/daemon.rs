@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use host::cgroup::Driver;
-use host::damage::FileError;
+use host::files::damage::FileError;
 use offload::PathExt;
 use offload::fs::File;
 use small_code::SpawnBoxedInSet;
@@ -99,7 +99,7 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
 /// Returns the directory and the lock on it.
 fn open_directory(root: &Path) -> Result<(Layout, File)> {
     host::files::create_dir_if_missing(root, 0o700)?;
-    let lock = host::lock::open_private(&root.join("lock"))?;
+    let lock = host::files::lock::open_private(&root.join("lock"))?;
     lock.try_lock().context("another runtime is using it")?;
 
     ensure!(
@@ -127,7 +127,7 @@ fn open_directory(root: &Path) -> Result<(Layout, File)> {
     for directory in ["", "dev", "proc", "sys"] {
         host::files::create_dir(&layout.pause_root().join(directory), 0o755)?;
     }
-    install(&layout.pause_root().join("pause"), host::pause::PAUSE)?;
+    install(&layout.pause_root().join("pause"), host::process::pause::PAUSE)?;
     install(&layout.monitor(), &host::containers::monitor_program()?)?;
     Ok((layout, lock))
 }

@@ -79,7 +79,7 @@ impl Handlers {
         }
 
         for (name, program) in configured {
-            let found = host::access::find_program(&program)
+            let found = host::system::access::find_program(&program)
                 .with_context(|| format!("the OCI runtime {} is not installed", program.display()))?;
             by_name.insert(name, external_handler(&found).await?);
         }

@@ -15,7 +15,7 @@ pub fn run(runtime: &Runtime) {
 
 /// An earlier release started containers with Skiff's binary, and copied it if it could not be mounted where it was.
 fn remove_copied_binary(runtime: &Runtime) {
-    if let Err(error) = host::remove::remove_tree(&runtime.layout.programs().join("skiff")) {
+    if let Err(error) = host::files::remove::remove_tree(&runtime.layout.programs().join("skiff")) {
         tracing::warn!(%error, "failed to remove an earlier release's copy of the binary");
     }
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
 use host::containers::protocol::{self, Frame, Status, kind};
-use host::damage::FileError;
+use host::files::damage::FileError;
 use offload::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -115,7 +115,7 @@ pub async fn request(directory: &Path, kind: u8, payload: &[u8]) -> Result<Deliv
 
 /// What a monitor last saved; `None` if the container was never started.
 pub fn saved_status(directory: &Path) -> Result<Option<Status>> {
-    match host::damage::read(&directory.join(protocol::STATUS_FILE)) {
+    match host::files::damage::read(&directory.join(protocol::STATUS_FILE)) {
         // A power cut can leave the file empty.
         Ok(bytes) => Ok(bytes.map(|bytes| Status::decode(&bytes).unwrap_or_default())),
         Err(FileError::Damaged { .. }) => Ok(Some(Status::default())),

@@ -54,7 +54,7 @@ impl Node {
             offload::fs::write(OOM_SCORE_FILE, OWN_OOM_SCORE).context("failed to lower the OOM score")?;
         }
 
-        let has_selinux = host::kernel_features::has_container_selinux();
+        let has_selinux = host::system::kernel_features::has_container_selinux();
         if has_selinux {
             tracing::warn!(
                 "SELinux does not confine the containers of the built-in runtime; containerd applies labels"
@@ -74,11 +74,11 @@ impl Node {
             capabilities,
             lowest_oom_score: offload::fs::read_to_string(OOM_SCORE_FILE)?.trim().parse()?,
             limits_huge_pages: has_hugetlb
-                && host::kernel_features::huge_pages()?.values().any(|bytes| *bytes > 0),
+                && host::system::kernel_features::huge_pages()?.values().any(|bytes| *bytes > 0),
             is_in_user_namespace,
             has_single_id: uid_map.split_whitespace().skip(2).eq(["1"]),
             has_selinux,
-            has_app_armor: host::kernel_features::has_app_armor(),
+            has_app_armor: host::system::kernel_features::has_app_armor(),
             has_loaded_app_armor_profile: Mutex::new(false),
         })
     }
@@ -182,7 +182,7 @@ impl Node {
 fn detect_hierarchy(is_in_user_namespace: bool) -> Result<Option<Hierarchy>> {
     let hierarchy = Hierarchy::detect();
     let is_delegated =
-        matches!(&hierarchy, Ok(Hierarchy::V2(root)) if host::access::check_writable(root).is_ok());
+        matches!(&hierarchy, Ok(Hierarchy::V2(root)) if host::system::access::check_writable(root).is_ok());
     if is_in_user_namespace && !is_delegated {
         tracing::warn!("no cgroup is delegated to this node, so the limits of containers are not enforced");
         return Ok(None);

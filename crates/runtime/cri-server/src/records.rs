@@ -15,7 +15,7 @@ use cri::messages::{
     ContainerConfig, LinuxContainerUser, LinuxSandboxSecurityContext, NamespaceMode, NamespaceOption,
     PodSandboxConfig, UserNamespace,
 };
-use host::damage::{self, Damage, FileError, spare};
+use host::files::damage::{self, Damage, FileError, spare};
 use host::process::Identity;
 use offload::fs::File;
 
@@ -301,9 +301,9 @@ fn format_in_header(bytes: &[u8]) -> Option<u64> {
 /// Removes the directory of a sandbox or container, with its mounts. The record goes first, so that what an interrupted
 /// removal leaves is not taken for a container that has yet to start.
 pub fn remove_directory(directory: &Path) -> Result<()> {
-    host::remove::remove_tree(&directory.join(RECORD_FILE))
+    host::files::remove::remove_tree(&directory.join(RECORD_FILE))
         .and_then(|()| host::mount::unmount_under(&host::mount::LinuxMounts, directory))
-        .and_then(|()| host::remove::remove_tree(directory))
+        .and_then(|()| host::files::remove::remove_tree(directory))
         .with_context(|| format!("failed to remove {}", directory.display()))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use cri::messages::{ContainerEventType, ContainerState};
-use host::damage::{self, Damage, FileError};
+use host::files::damage::{self, Damage, FileError};
 use host::process::Identity;
 use offload::PathExt;
 use small_code::SpawnBoxed;

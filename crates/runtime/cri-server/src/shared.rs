@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
-use host::namespaces::on_own_thread;
+use host::process::namespaces::on_own_thread;
 use host::process::Identity;
 use offload::PathExt;
 use offload::fs::File;
@@ -184,7 +184,7 @@ pub fn release_rest(directory: &Path) -> Result<()> {
 fn release(mount_point: &Path) -> Result<()> {
     rootfs::unmount(mount_point)?;
     // A pod must stop on a read-only disk too. The removal of its sandbox tries again.
-    if let Err(error) = host::remove::remove_tree(mount_point) {
+    if let Err(error) = host::files::remove::remove_tree(mount_point) {
         tracing::warn!(%error, "failed to remove a mount point of a sandbox");
     }
     Ok(())

@@ -124,7 +124,7 @@ fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxSta
     let timestamp = runtime.now();
     let read_links = || host::network::link_stats(None);
     let links = if sandbox.record.has_own_network() {
-        host::links::in_namespace(&File::open(sandbox.directory.join(NETWORK_NAMESPACE))?, read_links)??
+        host::network::links::in_namespace(&File::open(sandbox.directory.join(NETWORK_NAMESPACE))?, read_links)??
     } else {
         read_links()?
     };
@@ -205,7 +205,7 @@ fn writable_layer(runtime: &Runtime, container: &Container, timestamp: i64) -> R
         return Ok(known);
     }
 
-    let taken = host::disk_usage::taken(&container.directory.join(rootfs::UPPER))?;
+    let taken = host::files::disk_usage::taken(&container.directory.join(rootfs::UPPER))?;
     let usage = FilesystemUsage {
         timestamp,
         fs_id: Some(FilesystemIdentifier { mountpoint: runtime.layout.images().display().to_string() }),

@@ -57,7 +57,7 @@ impl ExecDirectory {
 
 impl Drop for ExecDirectory {
     fn drop(&mut self) {
-        if let Err(error) = host::remove::remove_tree(&self.path) {
+        if let Err(error) = host::files::remove::remove_tree(&self.path) {
             tracing::warn!(%error, directory = %self.path.display(), "failed to remove the files of an exec");
         }
     }

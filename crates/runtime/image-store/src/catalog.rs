@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use host::damage::{Damage, FileError, spare};
-use host::disk_usage::DiskUsage;
+use host::files::damage::{Damage, FileError, spare};
+use host::files::disk_usage::DiskUsage;
 use offload::fs::File;
 use offload::{IoMutex, Mutex};
 use small_code::{CollectBTree, StableSort};

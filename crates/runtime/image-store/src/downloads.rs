@@ -64,7 +64,7 @@ impl Downloads {
                 self.active.get(&path.file_name().unwrap_or_default().to_string_lossy()).is_some();
             let is_recent = path.stat().is_ok_and(|metadata| now.abs_diff(metadata.mtime()) < age.as_secs());
             if !is_active && !is_recent {
-                host::remove::remove_tree(&path).at_path(&path)?;
+                host::files::remove::remove_tree(&path).at_path(&path)?;
             }
         }
         Ok(())
@@ -119,7 +119,7 @@ impl Download {
         }
 
         if matches!(result, Err(Error::DigestMismatch { .. } | Error::SizeMismatch { .. })) {
-            host::remove::remove_tree(&self.path).at_path(&self.path)?;
+            host::files::remove::remove_tree(&self.path).at_path(&self.path)?;
         }
         Ok(verified.insert(result?).clone())
     }

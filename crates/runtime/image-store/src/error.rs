@@ -67,7 +67,7 @@ pub enum Error {
     #[error("{0:#}")]
     Configuration(anyhow::Error),
     #[error(transparent)]
-    Record(#[from] host::damage::FileError),
+    Record(#[from] host::files::damage::FileError),
     #[error("the stored layer {0:?} was found to be damaged meanwhile; try again")]
     DamagedLayer(PathBuf),
     #[error("{0:?} cannot be used both inside and outside a user namespace: use another data directory")]

@@ -40,7 +40,7 @@ pub async fn import_archive(
     let spool_path = catalog.layout.downloads.join(catalog.allocate_number().to_string());
     let spool = open_for_update(&spool_path)?;
     // Without a name, its space is released however the import ends.
-    host::remove::remove_tree(&spool_path).at_path(&spool_path)?;
+    host::files::remove::remove_tree(&spool_path).at_path(&spool_path)?;
 
     let default_repository = format!("import-{}", Clock::system().now().strftime("%Y-%m-%d"));
     let images =

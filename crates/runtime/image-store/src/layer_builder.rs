@@ -152,7 +152,7 @@ impl LayerJob {
         let lower_directories = self.lower_layers.directories();
         self.read_verified(&|tar| unpack_layer(tar, directory, &lower_directories))?;
 
-        let usage = host::disk_usage::taken(directory).at_path(directory)?;
+        let usage = host::files::disk_usage::taken(directory).at_path(directory)?;
         // An image with a path that is too long to be read back still works.
         let content_checksum = layer_checksum::compute(directory).inspect_err(|error| {
             tracing::warn!(%error, directory = %directory.display(), "failed to read a new layer; it is never verified");

@@ -35,8 +35,8 @@ impl ImageSources {
             std::path::absolute(destination.parent().context("the destination has no directory")?)?;
         let cannot_write = || format!("cannot write to {}", directory.display());
         host::files::create_dir_if_missing(&directory, 0o700).with_context(cannot_write)?;
-        let lock = host::lock::open_private(&directory.join("lock")).with_context(cannot_write)?;
-        let _lock = small_code::spawn_blocking(|| host::lock::acquire_within(lock, LOCK_TIMEOUT)).await??;
+        let lock = host::files::lock::open_private(&directory.join("lock")).with_context(cannot_write)?;
+        let _lock = small_code::spawn_blocking(|| host::files::lock::acquire_within(lock, LOCK_TIMEOUT)).await??;
 
         // A store of its own, because the node's belongs to its runtime. After a failed pull, it lets the next one resume.
         let scratch = directory.join("download");
@@ -50,7 +50,7 @@ impl ImageSources {
         let program = find_in_layers(&acquired.layers.directories(), name);
         let installed =
             program.and_then(|program| install(program, &scratch, destination).with_context(cannot_write));
-        host::remove::remove_tree(&scratch).with_context(cannot_write)?;
+        host::files::remove::remove_tree(&scratch).with_context(cannot_write)?;
         installed
     }
 

@@ -5,7 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use host::damage::{self, Damage, FileError, Format, spare};
+use host::files::damage::{self, Damage, FileError, Format, spare};
 use offload::PathExt;
 use offload::fs::{self, File};
 use serde::de::DeserializeOwned;
@@ -202,12 +202,12 @@ fn encode(path: &Path, record: &impl Serialize) -> Result<Vec<u8>> {
 /// Removes the record durably before its content, so that a crash leaves no record of half a layer.
 pub fn remove_with_record(content: &Path) -> Result<()> {
     let record = content.with_extension(RECORD_EXTENSION);
-    host::remove::remove_tree(&record).at_path(&record)?;
+    host::files::remove::remove_tree(&record).at_path(&record)?;
     if let Some(directory) = content.parent() {
         File::open(directory).and_then(|directory| directory.sync_all()).at_path(directory)?;
     }
     spare::remove(&record).and_then(|()| spare::remove(content)).at_path(content)?;
-    host::remove::remove_tree(content).at_path(content)
+    host::files::remove::remove_tree(content).at_path(content)
 }
 
 /// Lists the records in a directory, and removes what a crash left without one.
@@ -221,7 +221,7 @@ fn recover_record_paths(directory: &Path) -> Result<Vec<PathBuf>> {
         let is_complete =
             content.try_is_present().at_path(&content)? && record.try_is_present().at_path(&record)?;
         if !is_complete || (original != content && original != record) {
-            host::remove::remove_tree(&path).at_path(&path)?;
+            host::files::remove::remove_tree(&path).at_path(&path)?;
         } else if path == record {
             records.push(path);
         }

@@ -16,7 +16,7 @@ const KEPT: [&str; 3] = ["/proc", "/sys", "/dev"];
 
 /// The namespace lasts for as long as the file is open.
 pub fn create() -> Result<File> {
-    host::namespaces::on_own_thread(|thread| {
+    host::process::namespaces::on_own_thread(|thread| {
         thread.unshare(UnshareFlags::NEWNS)?;
         let namespace = File::open("/proc/thread-self/ns/mnt")?;
         replace_root()?;

@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use host::bind_mounts::{Change, change_mount};
+use host::mount::bind_mounts::{Change, change_mount};
 use host::containers::plan::{Encoding, INIT_FILE, POSTSTOP, Plan};
 use host::process::{Command, Identity};
 use oci_spec::runtime::Spec;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::arp::MacAddress;
-use host::ip_family::IpFamily;
-use host::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, PodBridge, Route, RouteSocket, mac_of};
-use host::tunables::{self, ensure_sysctl};
+use host::network::arp::MacAddress;
+use host::network::ip_family::IpFamily;
+use host::network::links::{self, BridgedVeth, Change, PROTOCOL_BOOT, PodBridge, Route, RouteSocket, mac_of};
+use host::system::tunables::{self, ensure_sysctl};
 use ipnet::IpNet;
 use offload::fs::File;
 use ring::digest;
@@ -128,7 +128,7 @@ pub(crate) fn delete_port(veth: &str) -> Result<(), Error> {
 
 fn enable_forwarding(subnets: &[IpNet]) -> Result<(), Error> {
     for subnet in subnets {
-        let name = host::forwarding::sysctl_name(IpFamily::of(subnet.addr()));
+        let name = host::network::forwarding::sysctl_name(IpFamily::of(subnet.addr()));
         ensure_sysctl(name, 1).map_err(Error::Sysctl)?;
     }
     Ok(())

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use api_machinery::value_ext::ValueExt;
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use ipnet::IpNet;
 use offload::fs::File;
 use serde::{Deserialize, Serialize};

@@ -19,7 +19,7 @@ pub enum Error {
     InvalidConfig(PathBuf, &'static str),
     /// A sandbox's record cannot be used.
     #[error(transparent)]
-    Record(#[from] host::damage::FileError),
+    Record(#[from] host::files::damage::FileError),
     /// A file cannot be read or written.
     #[error("failed to access {0}: {1}")]
     File(PathBuf, io::Error),
@@ -68,13 +68,13 @@ pub enum Error {
     Program(#[from] host::process::ProcessError),
     /// The kernel rejected a link, an address or a route.
     #[error(transparent)]
-    Link(#[from] host::links::LinkError),
+    Link(#[from] host::network::links::LinkError),
     /// A sysctl cannot be set.
     #[error(transparent)]
     Sysctl(io::Error),
     /// The hostPort rules cannot be loaded.
     #[error(transparent)]
-    Rules(#[from] host::nft::NftError),
+    Rules(#[from] host::network::nft::NftError),
     /// Blocking work panicked, or the process is shutting down.
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),

@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::UdpSocket;
 
 use cri::messages::Protocol;
-use host::ip_family::IpFamily;
-use host::nft::conntrack::{self, Flow};
-use host::nft::{Nft, NftProgram};
-use host::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
+use host::network::ip_family::IpFamily;
+use host::network::nft::conntrack::{self, Flow};
+use host::network::nft::{Nft, NftProgram};
+use host::system::tunables::{SYSCTL_CHECK_INTERVAL, ensure_sysctl, sysctl};
 use tokio::sync::{Mutex, Notify};
 use tokio_util::task::TaskTracker;
 use transport::retry::Backoff;

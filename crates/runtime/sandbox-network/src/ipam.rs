@@ -28,7 +28,7 @@ impl Allocations {
     pub fn lock(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
         let lock =
-            host::lock::acquire_within(host::lock::open_private(&directory.join("lock"))?, LOCK_TIMEOUT)?;
+            host::files::lock::acquire_within(host::files::lock::open_private(&directory.join("lock"))?, LOCK_TIMEOUT)?;
         Ok(Self { directory: directory.to_owned(), _lock: lock })
     }
 

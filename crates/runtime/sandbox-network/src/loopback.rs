@@ -4,7 +4,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use host::links::{self, Change, RouteSocket};
+use host::network::links::{self, Change, RouteSocket};
 use offload::fs::File;
 use tokio::net::{TcpSocket, TcpStream};
 

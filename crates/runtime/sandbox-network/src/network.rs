@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use host::damage::{self, FileError};
+use host::files::damage::{self, FileError};
 use serde_json::Value;
 use small_code::{StableSort, spawn_blocking};
 use tokio::sync::Mutex;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use cri::messages::{PodSandboxConfig, PortMapping, Protocol};
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 
 use crate::error::Error;
 use crate::record::PodAddress;

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use host::damage::{self, Format, spare};
+use host::files::damage::{self, Format, spare};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -10,7 +10,7 @@ use api_client::options::BaseContext;
 use data_dir::layout::AgentFiles;
 use data_dir::lock::RoleLock;
 use futures::TryFutureExt as _;
-use host::nft::NftProgram;
+use host::network::nft::NftProgram;
 use installer::cluster_upgrade::machine::LocalMachine;
 use installer::trial::Standing;
 use join::agent::LocalNode;

@@ -102,7 +102,7 @@ pub async fn validate_server(flags: &ServerFlags) -> Result<()> {
     }
     let own_address = flags.serving.only_address().map(|address| ("--bind-address", address));
     for (flag, address) in own_address.into_iter().chain(flags.components.bind_addresses()) {
-        if !host::links::can_bind(address) {
+        if !host::network::links::can_bind(address) {
             problems.check::<()>(Err(anyhow!("{flag}: this machine does not have the address {address}")));
         }
     }
@@ -120,7 +120,7 @@ fn check_appendable(path: &Path) -> Result<()> {
     let existing = path.ancestors().find(|path| path.is_present()).unwrap_or(Path::new("."));
     if existing != path {
         ensure!(existing.is_directory(), "{} is not a directory", existing.display());
-        host::access::check_writable(existing)?;
+        host::system::access::check_writable(existing)?;
     } else if path.is_directory() || path.is_regular_file() {
         // Opening anything else, such as a pipe, could wait for its reader.
         offload::fs::File::options().append(true).open(path)?;
@@ -209,7 +209,7 @@ fn preflight_node(flags: &NodeFlags, knows_cidrs: bool) -> Result<Node> {
         service_cidrs: if knows_cidrs { flags.addressing.service_cidrs() } else { Vec::new() },
         cluster_domain: flags.cluster_domain.clone(),
         runtime,
-        cni_plugins: flags.backend.mode().map(|_| host::distribution::cni_plugins_dir()),
+        cni_plugins: flags.backend.mode().map(|_| host::system::distribution::cni_plugins_dir()),
         vxlan: flags.backend.mode().is_some_and(Mode::uses_vxlan),
         wireguard_port: flags.backend.wireguard_port(),
         kube_proxy: !flags.disable_kube_proxy,

@@ -13,7 +13,7 @@ use api_machinery::clock::Clock;
 use data_dir::inspection::Inspection;
 use data_dir::layout::{CA, EMBEDDED_STORE};
 use futures::future::LocalBoxFuture;
-use host::disk_reserve::DiskReserve;
+use host::system::disk_reserve::DiskReserve;
 use offload::PathExt;
 use pki::rotation::{CertificateInfo, certificates};
 use settings::address_tracker::{self, AddressTracker, KNOWN_ADDRESS_TIMEOUT};
@@ -149,7 +149,7 @@ impl HostNeeds {
 
     fn missing_address(&self) -> Option<String> {
         let (flag, address) =
-            self.listen_addresses.iter().find(|(_, address)| !host::links::can_bind(*address))?;
+            self.listen_addresses.iter().find(|(_, address)| !host::network::links::can_bind(*address))?;
         Some(format!("the address {address} of {flag}"))
     }
 
@@ -181,7 +181,7 @@ async fn wait_for_disks(data_dir: &Path, role: &str) {
 fn missing_disk(data_dir: &Path, parts: &[&str]) -> Option<String> {
     let mut paths = parts.iter().map(|part| data_dir.join(part));
     let dangling = paths
-        .find(|path| host::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound))?;
+        .find(|path| host::files::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound))?;
 
     let link = dangling.ancestors().find(|ancestor| ancestor.is_link())?;
     Some(format!("the target of the symlink {}; is its disk mounted?", link.display()))

@@ -105,7 +105,7 @@ pub fn main() -> ExitCode {
     }
     crate::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
-    host::nss::disable_plugins();
+    host::process::nss::disable_plugins();
 
     let _flush_log = if is_daemon(&flags.command) { prepare_daemon() } else { None };
     for warning in &line.warnings {

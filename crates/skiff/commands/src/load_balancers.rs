@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, bail};
 use api_client::Context;
 use cloud::bare_metal::{BareMetal, BareMetalConfig};
 use cloud::service_lb::{Mode, ReservedPort, Settings};
-use host::arp::{ArpSocket, PacketSocket};
+use host::network::arp::{ArpSocket, PacketSocket};
 
 use crate::flags::ServerFlags;
 

@@ -2,7 +2,7 @@
 //! adopts it, unless its configuration has changed.
 //!
 //! The server locks a file and passes it to the agent as its standard input. So no two agents run at once, any server finds the
-//! agent, and the agent has a place for its [heartbeat](host::heartbeat).
+//! agent, and the agent has a place for its [heartbeat](host::process::heartbeat).
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -112,7 +112,7 @@ impl Supervised for AgentProcess {
     }
 
     async fn probe(&self, agent: Identity) -> Result<()> {
-        let beat = host::heartbeat::last_beat(agent).context("cannot read its heartbeat")?;
+        let beat = host::process::heartbeat::last_beat(agent).context("cannot read its heartbeat")?;
         ensure!(self.last_beat.swap(beat, Ordering::Relaxed) != beat, "it has no heartbeat");
         Ok(())
     }
@@ -129,13 +129,13 @@ fn acquire_lock(path: &Path) -> std::io::Result<File> {
     if path.is_directory() {
         offload::fs::remove_dir(path)?;
     }
-    host::lock::acquire_within(host::lock::open_private(path)?, LOCK_TIMEOUT)
+    host::files::lock::acquire_within(host::files::lock::open_private(path)?, LOCK_TIMEOUT)
 }
 
 /// The agent's side: shows its server that its tasks still run.
 pub async fn keep_beating() {
     for count in 1.. {
-        if let Err(error) = host::heartbeat::beat(count) {
+        if let Err(error) = host::process::heartbeat::beat(count) {
             // Someone has started this agent with a server's environment, but without its lock.
             return tracing::warn!(%error, "failed to send a heartbeat to the server");
         }

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context as _, Result};
-use host::hidden_arguments::{self, Secret};
+use host::process::hidden_arguments::{self, Secret};
 
 /// The flags whose values are secrets, with those of k3s that are accepted and ignored.
 const SECRET_FLAGS: [&str; 6] =

@@ -68,7 +68,7 @@ pub async fn accompany(service: Option<Service>) -> Infallible {
     let refresh = async {
         let Service::Installed { role, data_dir } = service else { return };
         if openrc::is_running() && openrc::has_script("/".as_ref(), role) {
-            return host::daemon_log::keep_rotating(openrc::log_file(role)).await;
+            return host::files::daemon_log::keep_rotating(openrc::log_file(role)).await;
         }
 
         if let Err(error) = installer::units::refresh_own(role, &data_dir).await {

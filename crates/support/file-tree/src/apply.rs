@@ -167,7 +167,7 @@ fn remove(directory: BorrowedFd, name: &[u8]) -> Result<()> {
         Err(Errno::NOENT) => Ok(()),
         Err(Errno::ISDIR) => {
             let path = Path::new(&proc_path(directory)).join(OsStr::from_bytes(name));
-            host::remove::remove_tree(&path).action("remove")
+            host::files::remove::remove_tree(&path).action("remove")
         }
         removed => removed.action("remove"),
     }

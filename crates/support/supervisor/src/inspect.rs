@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use host::process::Identity;
 use offload::PathExt;
 

@@ -62,7 +62,7 @@ impl<'a> Supervisor<'a> {
 
     /// Runs until the process must not be restarted, and returns why.
     pub async fn keep_running(mut self) -> anyhow::Error {
-        let rotation = host::daemon_log::keep_rotating(self.supervised.log_file());
+        let rotation = host::files::daemon_log::keep_rotating(self.supervised.log_file());
         tokio::select! {
             error = self.restart_after_failures() => error,
             () = rotation => unreachable!("the rotation does not end"),

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use host::process::Identity;
-use host::process_usage::ProcessUsage;
+use host::cgroup::process_usage::ProcessUsage;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use transport::retry::Backoff;

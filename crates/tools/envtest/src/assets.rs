@@ -122,7 +122,7 @@ fn create_private(directory: &Path, user: u32) -> Result<()> {
 fn write_scripts(directory: &Path, scripts: &[Script]) -> Result<()> {
     host::files::create_dir_if_missing(directory, 0o755)?;
     // Parallel jobs run this command at once, and a script cannot be executed while another job has it open for writing.
-    let _lock = host::lock::acquire_within(File::open(directory)?.into(), LOCK_TIMEOUT)?;
+    let _lock = host::files::lock::acquire_within(File::open(directory)?.into(), LOCK_TIMEOUT)?;
 
     for Script { name, .. } in scripts {
         let path = directory.join(name);

@@ -40,5 +40,5 @@ impl Suite {
 }
 
 pub fn remove(directory: &Path) -> Result<()> {
-    host::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
+    host::files::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
 }

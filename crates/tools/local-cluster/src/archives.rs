@@ -126,7 +126,7 @@ impl Index {
     pub fn save(&self, layout: &Layout) -> Result<()> {
         for node in layout.nodes()?.iter().rev() {
             for file in &self.obsolete {
-                host::remove::remove_tree(&images_directory(layout, node).join(file))
+                host::files::remove::remove_tree(&images_directory(layout, node).join(file))
                     .with_context(|| format!("cannot remove {file} from {node}"))?;
             }
         }

@@ -377,7 +377,7 @@ fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: &[String]) -
     let init = nodes::require_running(layout, node)?;
     user_namespace::enter(layout)?;
 
-    let error = host::machines::become_command(&host::machines::command_inside(init, command));
+    let error = host::process::machines::become_command(&host::process::machines::command_inside(init, command));
     Err(error).context("cannot run nsenter")
 }
 
@@ -393,5 +393,5 @@ fn kubectl(layout: &Layout, arguments: &[String]) -> Result<()> {
             .args(["kubectl"])
             .args(["--kubeconfig".into(), layout.kubeconfig().into_os_string()])
             .args(arguments);
-    Err(host::machines::become_command(&command)).context("cannot run kubectl")
+    Err(host::process::machines::become_command(&command)).context("cannot run kubectl")
 }

@@ -72,7 +72,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
 
 /// Isolates the cluster, and cuts its open connections. Idempotent.
 pub async fn close(layout: &Layout, switch: Option<Identity>) -> Result<()> {
-    host::remove::remove_tree(&upstreams_file(layout)).context("cannot disable DNS forwarding")?;
+    host::files::remove::remove_tree(&upstreams_file(layout)).context("cannot disable DNS forwarding")?;
     if let Some(switch) = switch {
         let chains = format!(
             "chain to_relay {{ type filter hook input priority filter; tcp dport {RELAY_PORT} drop; }}
@@ -102,8 +102,8 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
 
     // One may be left from an earlier switch.
     stop_pasta(layout).await?;
-    let program = host::access::find_program("pasta")
-        .with_context(|| format!("pasta is missing ({})", host::distribution::install_command("passt")))?;
+    let program = host::system::access::find_program("pasta")
+        .with_context(|| format!("pasta is missing ({})", host::system::distribution::install_command("passt")))?;
     let tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun");
     tun.context("pasta cannot open /dev/net/tun, whose usual mode is 0666")?;
 
@@ -133,7 +133,7 @@ async fn stop_pasta(layout: &Layout) -> Result<()> {
     let pid_file = pasta_pid_file(layout);
     let ending = ["--pid".to_owned(), pid_file.to_string_lossy().into_owned()];
     process::kill_all(&process::find_own(|words| words.ends_with(&ending))?).await?;
-    host::remove::remove_tree(&pid_file).context("cannot remove pasta's PID file")
+    host::files::remove::remove_tree(&pid_file).context("cannot remove pasta's PID file")
 }
 
 /// Connects a diverted connection to its original destination. Runs in this machine's network namespace.

@@ -56,7 +56,7 @@ pub async fn refresh_resolv_conf(description: &Description, init: Identity) -> R
     let script = r#"umask 022; printf %s "$1" >"$0.new" && mv "$0.new" "$0""#;
     let words = ["sh", "-c", script, RESOLVER, &render_resolv_conf(description)];
     LinuxRunner
-        .run(&host::machines::command_inside(init, words))
+        .run(&host::process::machines::command_inside(init, words))
         .await
         .context("cannot write a node's resolv.conf")?;
     Ok(())
@@ -149,7 +149,7 @@ pub fn read_variable(name: &str) -> Option<String> {
 /// borrows the system's CAs anyway.
 pub fn copy_certificates(layout: &Layout, node: &str) -> Result<Variables> {
     let copies = layout.data_dir(node).join(CA_DIRECTORY);
-    host::remove::remove_tree(&copies)?;
+    host::files::remove::remove_tree(&copies)?;
     let mut variables = Variables::new();
 
     if let Some(file) = read_variable("SSL_CERT_FILE") {

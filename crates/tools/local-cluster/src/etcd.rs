@@ -28,7 +28,7 @@ pub async fn start(layout: &Layout, init: Identity, all_nodes: &[String], node: 
     let layout::Description { servers, subnet, .. } = layout.description()?;
     let is_member =
         |words: &[String]| words.first().is_some_and(|program| Path::new(program).ends_with(PROGRAM));
-    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    let others = host::process::machines::processes_besides_init(init).context("cannot read /proc")?;
     if others.iter().any(|other| is_member(&other.arguments())) {
         return Ok(());
     }
@@ -75,7 +75,7 @@ fn write_certificates(layout: &Layout, number: usize, node: &str) -> Result<()> 
 
     // The switch and `skiff cluster start` both write these files.
     let own = std::fs::File::open(&layout.directory).context("cannot open the cluster's directory")?;
-    let _lock = host::lock::acquire_within(own.into(), LOCK_TIMEOUT)
+    let _lock = host::files::lock::acquire_within(own.into(), LOCK_TIMEOUT)
         .context("cannot lock the cluster's directory")?;
 
     let pki = EtcdPki::load_or_create(&directory, &clock, &entropy).context("cannot load etcd's CA")?;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::FutureExt;
-use host::links::{self, Change};
+use host::network::links::{self, Change};
 use host::mount::{LinuxMounts, Mounts};
 use tokio::signal::unix::{SignalKind, signal};
 use transport::reservation::DetachedListener;
@@ -50,7 +50,7 @@ pub fn run(directory: &Path, node: &str) -> Result<()> {
 async fn reap_children() -> Result<()> {
     let mut child_exits = signal(SignalKind::child()).context("cannot listen for SIGCHLD")?;
     loop {
-        host::machines::reap().context("cannot reap child processes")?;
+        host::process::machines::reap().context("cannot reap child processes")?;
         child_exits.recv().await;
     }
 }
@@ -76,7 +76,7 @@ fn prepare(layout: &Layout, node: &str) -> Result<Option<DetachedListener>> {
 
     // For `mountPropagation`. The mounts were private until now, so nothing propagates to the host.
     host::mount::make_all_shared().context("cannot make the node's mounts shared")?;
-    host::machines::set_hostname(node).context("cannot set the node's hostname")?;
+    host::process::machines::set_hostname(node).context("cannot set the node's hostname")?;
 
     let Some(port) = description.registry_port else { return Ok(None) };
     process::block_on(async { Ok(links::apply([Change::SetUp("lo".into())]).await?) })?;

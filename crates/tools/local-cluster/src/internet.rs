@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use anyhow::{Context, Result};
-use host::links::{self, Change, PROTOCOL_BOOT, Route};
+use host::network::links::{self, Change, PROTOCOL_BOOT, Route};
 use host::process::{Identity, run};
 use ipnet::IpNet;
 use offload::fs::File;
@@ -57,7 +57,7 @@ pub async fn open(layout: &Layout, switch: Identity) -> Result<()> {
     let guard = if was_forwarding_off { veth.guard_script(&link_names) } else { String::new() };
 
     // Passed as an argument, so that `close` finds the command if this process is killed. The listing keeps an older nft from
-    // crashing on other tables; see `host::nft`.
+    // crashing on other tables; see `host::network::nft`.
     run("nft", &[&format!("{}{guard}\nlist table ip {}", veth.nat_script(), veth.name)])
         .await
         .context("cannot install the egress NAT rules")?;
@@ -78,7 +78,7 @@ pub async fn close(layout: &Layout) -> Result<()> {
         program && words.iter().any(|word| word.contains(&name))
     };
     // Commands left by an `open` that was killed.
-    for leftover in host::machines::find_processes(is_our_command).context("cannot read /proc")? {
+    for leftover in host::process::machines::find_processes(is_our_command).context("cannot read /proc")? {
         crate::process::wait_for_exit(leftover, "an egress setup command").await?;
     }
 
@@ -92,7 +92,7 @@ pub async fn close(layout: &Layout) -> Result<()> {
         set_ip_forwarding(false)?;
     }
     for table in [name, guard].iter().filter(|table| tables.contains(*table)) {
-        host::nft::delete_table("ip", table).await.context("cannot remove an nftables table")?;
+        host::network::nft::delete_table("ip", table).await.context("cannot remove an nftables table")?;
     }
     Ok(())
 }
@@ -100,7 +100,7 @@ pub async fn close(layout: &Layout) -> Result<()> {
 /// Docker and ufw make iptables drop what is forwarded, which no other table can overrule. The exceptions come last, so that an
 /// administrator's own rules still apply.
 async fn set_forward_exceptions(link: &str, is_open: bool) -> Result<()> {
-    if host::access::find_program("iptables").is_none() {
+    if host::system::access::find_program("iptables").is_none() {
         return Ok(());
     }
     let listed = match run("iptables", &["--wait", "--list-rules", "FORWARD"]).await {
@@ -213,13 +213,13 @@ fn uplink_name(layout: &Layout) -> String {
 async fn lock_egress() -> Result<File> {
     let lock = small_code::spawn_blocking(|| {
         // One lock for each network namespace, and no file to clean up.
-        host::lock::acquire_within(File::open("/proc/self/ns/net")?, LOCK_TIMEOUT)
+        host::files::lock::acquire_within(File::open("/proc/self/ns/net")?, LOCK_TIMEOUT)
     });
     lock.await.context("a thread failed")?.context("cannot lock the network namespace")
 }
 
 async fn list_cluster_tables() -> Result<BTreeSet<String>> {
-    let tables = host::nft::list_tables().await.context("cannot list nftables tables")?;
+    let tables = host::network::nft::list_tables().await.context("cannot list nftables tables")?;
     let own = tables.into_iter().filter(|table| table.family == "ip" && table.name.starts_with(PREFIX));
     Ok(own.map(|table| table.name).collect_btree())
 }

@@ -198,11 +198,11 @@ pub fn node_index(known: &[String], node: &str) -> Result<usize> {
 }
 
 /// The same at every start, so that the ARP entries of the others stay valid.
-pub fn mac_address(address: Ipv4Addr) -> host::arp::MacAddress {
+pub fn mac_address(address: Ipv4Addr) -> host::network::arp::MacAddress {
     const LOCALLY_ADMINISTERED: u8 = 0x02;
     let mut bytes = [LOCALLY_ADMINISTERED, 0, 0, 0, 0, 0];
     bytes[2..].copy_from_slice(&address.octets());
-    host::arp::MacAddress(bytes)
+    host::network::arp::MacAddress(bytes)
 }
 
 impl std::fmt::Display for Layout {
@@ -287,7 +287,7 @@ impl Layout {
     /// Waits until no other command changes this cluster. Two would both find a process missing, and both start it.
     pub fn lock(&self) -> Result<File> {
         let path = self.directory.join("start.lock");
-        host::lock::acquire_private(&path).with_context(|| format!("cannot lock {}", path.display()))
+        host::files::lock::acquire_private(&path).with_context(|| format!("cannot lock {}", path.display()))
     }
 
     /// The kubeconfig for this machine.

@@ -98,7 +98,7 @@ fn export_image(source: &str, copy: &mut File) -> Result<()> {
 
     progress::note(&format!("exporting {image} from {engine} ..."));
     let save = Command::new(engine).args(["save", &image]);
-    let is_saved = process::run_in_child(copy, || Err(host::machines::become_command(&save).into()))?;
+    let is_saved = process::run_in_child(copy, || Err(host::process::machines::become_command(&save).into()))?;
     ensure!(is_saved, "`{engine} save {image}` failed");
     Ok(())
 }
@@ -106,7 +106,7 @@ fn export_image(source: &str, copy: &mut File) -> Result<()> {
 async fn find_engine(image: &str) -> Result<&'static str> {
     let mut reasons = Vec::new();
     for engine in ["docker", "podman"] {
-        if host::access::find_program(engine).is_none() {
+        if host::system::access::find_program(engine).is_none() {
             reasons.push(format!("{engine} is not installed"));
             continue;
         }
@@ -137,7 +137,7 @@ pub async fn load(layout: &Layout, archive: Archive) -> Result<()> {
 
 fn remove_incoming(layout: &Layout, nodes: &[String]) -> Result<()> {
     for node in nodes {
-        host::remove::remove_tree(&images_directory(layout, node).join(INCOMING))
+        host::files::remove::remove_tree(&images_directory(layout, node).join(INCOMING))
             .context("cannot remove a temporary archive")?;
     }
     Ok(())
@@ -216,7 +216,7 @@ async fn import(layout: &Layout, node: &str) -> Result<Option<String>> {
     let words = [PROGRAM, "images", "--data-dir", DATA_DIR, "import", &inside];
 
     let output =
-        LinuxRunner.output(&host::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT)).await?;
+        LinuxRunner.output(&host::process::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT)).await?;
     if !output.success() {
         let message = process::failure_message(&String::from_utf8_lossy(&output.stderr));
         bail!("{node}: {}", message.replace(&inside, "the archive"));

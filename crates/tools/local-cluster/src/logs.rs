@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use anyhow::Result;
-use host::daemon_log::{CHECK_INTERVAL, rotate_if_large};
+use host::files::daemon_log::{CHECK_INTERVAL, rotate_if_large};
 
 use crate::layout::Layout;
 
@@ -49,7 +49,7 @@ mod tests {
         for log in &logs {
             std::fs::File::create(log)
                 .expect("created")
-                .set_len(host::daemon_log::MAX_BYTES + 1)
+                .set_len(host::files::daemon_log::MAX_BYTES + 1)
                 .expect("grown");
         }
 

@@ -86,7 +86,7 @@ pub async fn remove_node(layout: &Layout, node: &str) -> Result<()> {
         .await
         .with_context(|| format!("cannot delete the Node {node} and its pods"))?;
     remove::remove_cgroups(&format!("{}/{node}", layout.cgroup())).await?;
-    host::remove::remove_tree(&layout.node(node))
+    host::files::remove::remove_tree(&layout.node(node))
         .with_context(|| format!("cannot remove the files of {node}"))?;
 
     description.nodes.retain(|other| other != node);

@@ -120,7 +120,7 @@ fn find_borrowed_directories() -> Vec<Volume> {
 
     // These are often installed outside /usr.
     for program in ["containerd", "crun", "ctr", "etcd", "nft", "runc", "runsc"] {
-        let Some(found) = host::access::find_program(program) else { continue };
+        let Some(found) = host::system::access::find_program(program) else { continue };
         for file in found.canonicalize().into_iter().chain([found]) {
             if file.is_absolute() && !paths.iter().any(|path| file.starts_with(path)) {
                 paths.extend(file.parent().map(Path::to_owned));
@@ -151,13 +151,13 @@ fn write_unless_equal(path: &Path, contents: &[u8]) -> std::io::Result<()> {
     }
 
     create_parent(path)?;
-    host::remove::remove_tree(path)?;
+    host::files::remove::remove_tree(path)?;
     fs::write(path, contents)
 }
 
 fn change_root(root: &Path) -> Result<()> {
     let old_root = root.join(OLD_ROOT.trim_start_matches('/'));
-    host::remove::remove_tree(&old_root)?;
+    host::files::remove::remove_tree(&old_root)?;
     fs::create_dir_all(&old_root)?;
 
     rustix::mount::mount_bind(root, root)?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use host::links::{self, Change};
+use host::network::links::{self, Change};
 use host::notify::Watch;
 use host::process::Identity;
 use kubelet::node_runtime::NodeRuntime;
@@ -72,7 +72,7 @@ pub fn runs_skiff(layout: &Layout, node: &str) -> Result<bool> {
     let description = layout.description()?;
     let role =
         if layout::node_index(&description.nodes, node)? < description.servers { "server" } else { "agent" };
-    let others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    let others = host::process::machines::processes_besides_init(init).context("cannot read /proc")?;
     Ok(others.iter().any(|process| process.arguments().iter().take(2).eq([PROGRAM, role])))
 }
 
@@ -121,7 +121,7 @@ pub async fn power_on(
     };
 
     switch::connect(switch, number, init, &layout.description()?).await?;
-    host::remove::remove_tree(&partition_marker(layout, node))?;
+    host::files::remove::remove_tree(&partition_marker(layout, node))?;
     Ok(init)
 }
 
@@ -171,7 +171,7 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
         ["cluster".into(), "run-node".into(), layout.directory.clone().into(), node.into()];
     let log = node_dir.join("machine.log");
     let machine =
-        host::machines::start(&program, words, &log).context("cannot start the node's init process")?;
+        host::process::machines::start(&program, words, &log).context("cannot start the node's init process")?;
 
     let contents = loop {
         if let Ok(contents) = std::fs::read_to_string(&state) {
@@ -299,7 +299,7 @@ pub async fn kill(layout: &Layout, node: &str) -> Result<()> {
 /// Sends SIGTERM to a node's processes, and kills the node after they exit or time out.
 pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
     let Some(init) = init_process(layout, node)? else { return Ok(()) };
-    let mut others = host::machines::processes_besides_init(init).context("cannot read /proc")?;
+    let mut others = host::process::machines::processes_besides_init(init).context("cannot read /proc")?;
     // The built-in runtime's monitors last as long as their containers, which end with the node.
     let monitors = format!("{DATA_DIR}/agent/runtime/");
     others.retain(|other| !other.arguments().first().is_some_and(|program| program.starts_with(&monitors)));
@@ -325,7 +325,7 @@ pub async fn stop(layout: &Layout, node: &str) -> Result<()> {
 pub async fn stop_skiff(init: Identity) -> Result<()> {
     // The server first, or it would restart the agent.
     for role in ["server", "agent"] {
-        for process in host::machines::processes_besides_init(init).context("cannot read /proc")? {
+        for process in host::process::machines::processes_besides_init(init).context("cannot read /proc")? {
             if process.arguments().get(1).is_some_and(|word| word == role) {
                 process.terminate()?;
                 match tokio::time::timeout(SHUTDOWN_TIMEOUT, process.exited()).await {
@@ -355,7 +355,7 @@ pub async fn partition(layout: &Layout, all_nodes: &[String], node: &str) -> Res
 /// Attaches a node to the bridge again.
 pub async fn heal(layout: &Layout, all_nodes: &[String], node: &str) -> Result<()> {
     set_bridge(layout, all_nodes, node, Some(layout::BRIDGE)).await?;
-    Ok(host::remove::remove_tree(&partition_marker(layout, node))?)
+    Ok(host::files::remove::remove_tree(&partition_marker(layout, node))?)
 }
 
 async fn set_bridge(layout: &Layout, all_nodes: &[String], node: &str, bridge: Option<&str>) -> Result<()> {

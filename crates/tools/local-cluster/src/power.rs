@@ -187,7 +187,7 @@ async fn stop_pods(layout: &Layout, node: &str, grace: Duration) -> Result<Optio
 
     let network = File::open(format!("/proc/{}/ns/net", init.pid))?;
     let stopping = move || process::new_runtime()?.block_on(runtime.stop_pods(grace));
-    let killed = small_code::spawn_blocking(move || host::links::in_namespace(&network, stopping)?).await??;
+    let killed = small_code::spawn_blocking(move || host::network::links::in_namespace(&network, stopping)?).await??;
     for pod in killed {
         progress::note(&format!("warning: pod {pod} did not exit within its grace period, and was killed"));
     }

@@ -66,7 +66,7 @@ pub fn run_in_child(stdout: &File, work: impl FnOnce() -> Result<()>) -> Result<
 
 /// This user's processes whose arguments satisfy `matches`. Any other user could give a process the same arguments.
 pub fn find_own(matches: impl Fn(&[String]) -> bool) -> Result<Vec<Identity>> {
-    let mut found = host::machines::find_processes(matches).context("cannot read /proc")?;
+    let mut found = host::process::machines::find_processes(matches).context("cannot read /proc")?;
     found.retain(|process| {
         std::fs::metadata(format!("/proc/{}", process.pid))
             .is_ok_and(|entry| entry.uid() == geteuid().as_raw())
@@ -123,7 +123,7 @@ pub async fn run_daemon(
         host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
     let environment = std::iter::once("env".to_owned()).chain(unset);
 
-    let mut command = host::machines::command_inside(init, environment.chain(shell).chain(arguments));
+    let mut command = host::process::machines::command_inside(init, environment.chain(shell).chain(arguments));
     // Not as arguments, where other users could read a proxy's password.
     command.env.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
     LinuxRunner.run(&command.timeout(Duration::from_secs(60))).await?;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use host::cgroup::Hierarchy;
-use host::machines::Networks;
+use host::process::machines::Networks;
 use host::mount::{LinuxMounts, unmount_under};
 
 use crate::layout::Layout;
@@ -71,7 +71,7 @@ pub async fn remove(layout: &Layout) -> Result<()> {
     for directory in
         [layout.directory.join("nodes"), layout.directory.join("registry"), layout.directory.clone()]
     {
-        host::remove::remove_tree(&directory)
+        host::files::remove::remove_tree(&directory)
             .with_context(|| format!("cannot remove {}", layout.directory.display()))?;
     }
     Ok(())

@@ -22,7 +22,7 @@ const SYSTEM_PATH: &str = ":/usr/sbin:/sbin";
 pub fn ensure_system_path() -> Result<()> {
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     if geteuid().is_root()
-        || host::access::find_program("nft").is_some()
+        || host::system::access::find_program("nft").is_some()
         || path.to_string_lossy().ends_with(SYSTEM_PATH)
     {
         return Ok(());
@@ -30,7 +30,7 @@ pub fn ensure_system_path() -> Result<()> {
 
     path.push(SYSTEM_PATH);
     let program = std::env::current_exe().context("cannot find the running executable")?;
-    let arguments: Vec<_> = host::hidden_arguments::own()?.into_iter().skip(1).collect();
+    let arguments: Vec<_> = host::process::hidden_arguments::own()?.into_iter().skip(1).collect();
     Err(host::process::exec(&program, &arguments, &[("PATH", path)]).into())
 }
 
@@ -45,7 +45,7 @@ pub fn check_machine(layout: &Layout, description: &Description) -> Result<()> {
     );
 
     let existing = layout.directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
-    if let Err(error) = host::access::check_writable(existing) {
+    if let Err(error) = host::system::access::check_writable(existing) {
         bail!("cannot write to {}: {error}; choose another --data-dir", existing.display());
     }
     if description.container_runtime.as_deref() != Some("containerd") {

@@ -69,7 +69,7 @@ impl Caller {
     fn exec(&self, extra_flag: Option<&str>) -> Result<()> {
         let program = std::env::current_exe().context("cannot find the running executable")?;
         let mut command =
-            Command::new(&program).args(host::hidden_arguments::own()?.into_iter().skip(1)).args(extra_flag);
+            Command::new(&program).args(host::process::hidden_arguments::own()?.into_iter().skip(1)).args(extra_flag);
         let variables: [(&str, OsString); 4] = [
             (MARKER, "1".into()),
             ("HOME", self.home.clone().into()),
@@ -84,7 +84,7 @@ impl Caller {
             .and_then(|()| setresuid(self.uid, self.uid, self.uid))
             .with_context(|| format!("cannot become {}", self.name))?;
 
-        Err(host::machines::become_command(&command))
+        Err(host::process::machines::become_command(&command))
             .with_context(|| format!("{} cannot run {}", self.name, program.display()))
     }
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use api_client::options::log_variables;
-use host::links::{self, Change};
+use host::network::links::{self, Change};
 use host::notify::Watch;
 use host::process::{Daemon, Identity};
 use ipnet::IpNet;

@@ -11,7 +11,7 @@ use dns::forward::Upstreams;
 use dns::server::Server;
 use dns::zone::Zone;
 use futures::FutureExt;
-use host::links::{self, Change};
+use host::network::links::{self, Change};
 use ipnet::IpNet;
 use offload::RwLock;
 use small_code::SpawnBoxedInSet;

@@ -25,7 +25,7 @@ pub fn is_inside() -> bool {
 
 /// Whether this process can run nodes without entering a user namespace.
 pub fn is_privileged() -> bool {
-    host::access::administers_system() && host::access::administers_network()
+    host::system::access::administers_system() && host::system::access::administers_network()
 }
 
 /// Enters the namespace of the cluster's processes, or a new one if none runs. The process must have a single thread.
@@ -72,7 +72,7 @@ fn map_ids(holder: Pid, report: &mut UnixStream) -> Result<File> {
     let mut is_created = [0];
     report.read_exact(&mut is_created)?;
     if is_created == [0] {
-        let remedy = restriction_remedy(|name| host::tunables::sysctl(name).ok());
+        let remedy = restriction_remedy(|name| host::system::tunables::sysctl(name).ok());
         bail!("this machine does not let you use user namespaces; {remedy}, or run skiff cluster with sudo");
     }
 
@@ -147,10 +147,10 @@ impl SubordinateIds {
         let ids = Self { users: range_in("/etc/subuid")?, groups: range_in("/etc/subgid")? };
 
         for program in ["newuidmap", "newgidmap"] {
-            host::access::find_program(program).with_context(|| {
+            host::system::access::find_program(program).with_context(|| {
                 format!(
                     "{program} is missing; install it as root ({})",
-                    host::distribution::install_command("uidmap")
+                    host::system::distribution::install_command("uidmap")
                 )
             })?;
         }

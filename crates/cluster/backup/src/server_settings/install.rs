@@ -135,7 +135,7 @@ impl Destination {
             given.insert("node-name".to_owned(), vec![node.to_owned()]);
         }
 
-        let links = block_on(host::links::all()).context("cannot list the network interfaces")?;
+        let links = block_on(host::network::links::all()).context("cannot list the network interfaces")?;
         let target = Target {
             own,
             given: &given,
@@ -143,9 +143,9 @@ impl Destination {
             is_same_node: node == recovery.former_node,
             known_flags: &(self.service.flag_names)(),
             interfaces: &Vec::from_iter(links.into_iter().map(|link| link.name)),
-            has_address: &host::links::can_bind,
+            has_address: &host::network::links::can_bind,
             // If that cannot be told, the start reports it.
-            is_on_link: &|address| !host::links::attached_to(address).is_ok_and(|links| links.is_empty()),
+            is_on_link: &|address| !host::network::links::attached_to(address).is_ok_and(|links| links.is_empty()),
         };
 
         let mut adapted = adapt(&recovery.carried.flags, &target);

@@ -32,7 +32,7 @@ impl DataDir {
     pub fn resolve(path: &Path) -> Result<Self> {
         let configured: PathBuf = path.components().collect();
         let resolved =
-            host::paths::resolve(&configured).with_context(|| format!("--data-dir {}", path.display()))?;
+            host::files::paths::resolve(&configured).with_context(|| format!("--data-dir {}", path.display()))?;
         Ok(Self { configured, resolved })
     }
 
@@ -42,7 +42,7 @@ impl DataDir {
         }
 
         for parent in OWN_MOUNT_PARENTS {
-            let parent = host::paths::resolve(&self.resolved.join(parent)).context(parent)?;
+            let parent = host::files::paths::resolve(&self.resolved.join(parent)).context(parent)?;
             for mount in mounts_under(&parent)?.iter().rev().filter(|mount| **mount != parent) {
                 unmount(mount)?;
             }
@@ -189,5 +189,5 @@ fn unmount(mount: &Path) -> Result<()> {
 
 /// Removes a directory tree without crossing a mount point.
 pub fn remove_tree(directory: &Path) -> Result<()> {
-    host::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
+    host::files::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
 }

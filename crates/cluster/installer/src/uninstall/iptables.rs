@@ -3,8 +3,8 @@
 
 use anyhow::{Context as _, Result};
 use api_machinery::value_ext::ValueExt;
-use host::ip_family::IpFamily;
-use host::iptables::{Iptables, removal_script};
+use host::network::ip_family::IpFamily;
+use host::network::iptables::{Iptables, removal_script};
 use host::process::{Command, LinuxRunner, Runner};
 use offload::PathExt;
 use serde_json::Value;
@@ -66,7 +66,7 @@ async fn delete_table_if_empty(family: &str, table: &str) -> Result<()> {
 
     let listing: Value = serde_json::from_slice(&output.stdout).context("cannot parse the output of nft")?;
     if listing["nftables"].array_or_empty().iter().all(has_no_effect) {
-        host::nft::delete_table(family, table).await.context("cannot remove an empty nftables table")?;
+        host::network::nft::delete_table(family, table).await.context("cannot remove an empty nftables table")?;
     }
     Ok(())
 }

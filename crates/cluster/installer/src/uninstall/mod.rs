@@ -17,9 +17,9 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
-use host::links::{self, Change};
-use host::logind::LogindPaths;
-use host::nft::TableName;
+use host::network::links::{self, Change};
+use host::system::logind::LogindPaths;
+use host::network::nft::TableName;
 use ipnet::IpNet;
 use managed_runtime::containerd::Layout;
 use managed_runtime::ManagedRuntime;
@@ -310,7 +310,7 @@ fn installed_files(root: &Path) -> Vec<PathBuf> {
 /// Removes what a node leaves in directories that it shares with other programs.
 fn remove_shared_files(data_dir: &Path) -> Result<()> {
     let drop_in = LogindPaths::default().config;
-    if offload::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::logind::CONFIG_HEADER)) {
+    if offload::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::system::logind::CONFIG_HEADER)) {
         data_dir::remove_tree(&drop_in)?;
         if let Some(directory) = drop_in.parent() {
             data_dir::remove_if_empty(directory)?;
@@ -411,8 +411,8 @@ fn is_own_link(name: &str) -> bool {
 
 /// Removes links, IPVS virtual servers, nftables tables and the pod CIDR's unreachable route, and ends forwarding.
 async fn remove_network(pod_cidrs: &[String]) -> Result<()> {
-    host::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
-    host::forwarding::release().context("cannot turn IP forwarding off again")?;
+    host::network::ipvs::clear().await.context("cannot remove IPVS virtual servers")?;
+    host::network::forwarding::release().context("cannot turn IP forwarding off again")?;
 
     let own = links::all().await?.into_iter().filter(|link| is_own_link(&link.name));
     let mut changes: Vec<Change> = own.map(|link| Change::DeleteLink(link.name)).collect();
@@ -425,16 +425,16 @@ async fn remove_network(pod_cidrs: &[String]) -> Result<()> {
     }
     links::apply(changes).await?;
 
-    for TableName { family, name } in host::nft::list_tables().await.context("cannot list nftables tables")? {
+    for TableName { family, name } in host::network::nft::list_tables().await.context("cannot list nftables tables")? {
         if !name.starts_with(PREFIX) {
             continue;
         }
 
         // kube-proxy's sysctl would open loopback to the network without this table.
         if name == "skiff-localnet" {
-            host::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
+            host::system::tunables::ensure_sysctl("net/ipv4/conf/all/route_localnet", 0)?;
         }
-        host::nft::delete_table(&family, &name)
+        host::network::nft::delete_table(&family, &name)
             .await
             .with_context(|| format!("cannot remove the table {name}"))?;
     }

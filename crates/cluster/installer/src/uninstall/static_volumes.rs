@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use api_machinery::value_ext::ValueExt;
 use data_dir::layout::ADMIN_KUBECONFIG;
-use host::known_mounts::is_volatile;
+use host::mount::known_mounts::is_volatile;
 use import::k3s_uninstall::MOVED_STORAGE;
 use offload::PathExt;
 

@@ -62,7 +62,7 @@ pub async fn run(flags: StopFlags) -> Result<()> {
 }
 
 fn is_on_read_only_disk(runtime: &ManagedRuntime) -> bool {
-    host::access::check_writable(&runtime.daemon().directory)
+    host::system::access::check_writable(&runtime.daemon().directory)
         .is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
 }
 

@@ -24,7 +24,7 @@ use anyhow::Result;
 use api_machinery::go_text::parse_bool;
 use clap::{Arg, Command};
 use field_support::flags::Program;
-use host::hidden_arguments;
+use host::process::hidden_arguments;
 use offload::PathExt;
 use small_code::CollectBTree;
 

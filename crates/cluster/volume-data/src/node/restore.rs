@@ -50,7 +50,7 @@ impl Session {
 fn empty(directory: &Path) -> Result<()> {
     let remove_entries = || {
         for entry in offload::fs::read_dir(directory)? {
-            host::remove::remove_tree(&entry?.path())?;
+            host::files::remove::remove_tree(&entry?.path())?;
         }
         std::io::Result::Ok(())
     };

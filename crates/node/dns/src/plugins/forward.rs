@@ -43,7 +43,7 @@ impl Forward {
             return Err(PluginError::Invalid("expected `forward ZONE ADDRESS...`"));
         };
         let mut forward = match servers {
-            [host::resolv_conf::DEFAULT_PATH] => Self::default(),
+            [host::network::resolv_conf::DEFAULT_PATH] => Self::default(),
             addresses => Self::to(addresses, own_addresses)?,
         };
         if zone.contains('/') {

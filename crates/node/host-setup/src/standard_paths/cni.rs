@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, ensure};
-use host::bind_mounts::is_same_file;
+use host::mount::bind_mounts::is_same_file;
 use offload::IoMutex;
 use offload::PathExt;
 use offload::fs::File;

@@ -20,7 +20,7 @@ pub async fn run(data_dir: PathBuf) {
     let file = agent_dir_in(&data_dir).join("kubelet-marker");
     let mut backoff = RETRY;
     loop {
-        match host::pause::run_as(&file, NAME, &format!("--root-dir={UPSTREAM_ROOT}")).await {
+        match host::process::pause::run_as(&file, NAME, &format!("--root-dir={UPSTREAM_ROOT}")).await {
             Ok(status) => tracing::debug!(%status, "the marker process exited; restarting it"),
             Err(error) => {
                 tracing::warn!(%error, ?file, "failed to start the process by which add-ons find the kubelet; retrying")

@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use host::bind_mounts::{is_mount_point, is_same_file, mirror, remove_mirror};
+use host::mount::bind_mounts::{is_mount_point, is_same_file, mirror, remove_mirror};
 use offload::PathExt;
 use offload::fs::File;
 use node_files::files;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use api_client::lease::Attempt;
-use host::arp::MacAddress;
+use host::network::arp::MacAddress;
 use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;

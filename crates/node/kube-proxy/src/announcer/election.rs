@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use api_client::events::{EventType, Recorder};
 use api_client::lease::{Attempt, Candidate, Timing};
-use host::arp::{ArpSocket, MacAddress};
+use host::network::arp::{ArpSocket, MacAddress};
 use k8s_openapi::api::core::v1::ObjectReference;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;

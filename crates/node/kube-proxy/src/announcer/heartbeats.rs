@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use host::arp::{ArpEndpoint, MacAddress, Operation, Packet};
+use host::network::arp::{ArpEndpoint, MacAddress, Operation, Packet};
 use offload::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;

@@ -26,7 +26,7 @@ use api_client::informer::{Informer, Selection};
 use api_client::lease::Candidate;
 use api_client::selector;
 use api_client::{Api, Context, ObjectKey};
-use host::arp::{ArpSocket, MacAddress, Packet};
+use host::network::arp::{ArpSocket, MacAddress, Packet};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use small_code::SpawnBoxedInSet;

@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use api_client::ObjectKey;
-use host::arp::MacAddress;
+use host::network::arp::MacAddress;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use pod_rules::node_status::is_ready;

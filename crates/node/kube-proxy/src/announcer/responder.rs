@@ -2,7 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use host::arp::{ArpEndpoint, MacAddress, Operation, Packet};
+use host::network::arp::{ArpEndpoint, MacAddress, Operation, Packet};
 
 /// The reaction to another host's packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -147,7 +147,7 @@ fn host_port(frontend: Frontend, access: &Access) -> Option<Port> {
 
 #[cfg(test)]
 mod tests {
-    use host::ip_family::IpFamily;
+    use host::network::ip_family::IpFamily;
     use k8s_openapi::api::discovery::v1::EndpointSlice;
     use serde_json::{from_value, json};
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use host::damage::{self, FileError, Format};
+use host::files::damage::{self, FileError, Format};
 use pod_rules::host_ports::{Conflict, Port};
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-use host::ipvs::{Change, Destination, Scheduling, ServiceState, VirtualService};
+use host::network::ipvs::{Change, Destination, Scheduling, ServiceState, VirtualService};
 use small_code::CollectBTree;
 
 use crate::plan::{Access, Changes, Frontend, FrontendType, PortName, PortPlan, Protocol};
@@ -187,7 +187,7 @@ pub fn loses_destination(actual: &ServiceState, desired: Option<&Target>) -> boo
 }
 
 /// Applies changes to the cached table.
-pub fn update_cache(cached: &mut host::ipvs::Services, changes: &[Change]) {
+pub fn update_cache(cached: &mut host::network::ipvs::Services, changes: &[Change]) {
     for change in changes {
         match change {
             Change::AddService(service, scheduling) => {

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use host::ip_family::IpFamily;
-use host::ipvs::{Load, Scheduling, ServiceState};
-use host::nft::NftError;
-use host::nft::netlink::ElementChange;
+use host::network::ip_family::IpFamily;
+use host::network::ipvs::{Load, Scheduling, ServiceState};
+use host::network::nft::NftError;
+use host::network::nft::netlink::ElementChange;
 use k8s_openapi::serde_json::Value;
 
 use super::fake::Fake;

@@ -53,7 +53,7 @@ impl ProxySettings {
     /// addresses, it waits until the Node has some.
     pub async fn start(self, config: &mut Config, node_ips: &[IpAddr], context: &Context) -> Result<()> {
         if let Some(score) = self.oom_score_adj
-            && let Err(error) = host::tunables::set_oom_score_adj(score)
+            && let Err(error) = host::system::tunables::set_oom_score_adj(score)
         {
             tracing::warn!(%error, "failed to apply oomScoreAdj");
         }

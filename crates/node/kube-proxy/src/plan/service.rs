@@ -6,7 +6,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use api_machinery::range::Range;
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;

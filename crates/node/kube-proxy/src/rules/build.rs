@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use ipnet::IpNet;
 
 use super::element::MapGroup;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 
 use crate::plan::Protocol;
 

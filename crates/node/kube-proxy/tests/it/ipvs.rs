@@ -7,8 +7,8 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::ipvs::{Change, Ipvs as _, Kernel, LINK, Services, VirtualService};
-use host::nft::NftProgram;
+use host::network::ipvs::{Change, Ipvs as _, Kernel, LINK, Services, VirtualService};
+use host::network::nft::NftProgram;
 use host::process::run;
 use kube_proxy::ipvs::{Ipvs, Settings};
 use kube_proxy::plan::{Frontend, Plan, Protocol};
@@ -232,7 +232,7 @@ fn ipvs_and_other_modes_follow_each_other() {
             let link = run("ip", &["link", "show", "dev", LINK]).await.is_ok();
             let services = !kernel.services().await.unwrap().is_empty();
             assert_eq!((link, services), (mode == ipvs, mode == ipvs), "{mode:?}");
-            let chains = host::iptables::save().await.unwrap().contains(":KUBE-SERVICES");
+            let chains = host::network::iptables::save().await.unwrap().contains(":KUBE-SERVICES");
             assert_eq!(chains, mode == iptables, "{mode:?}");
             let table = run("nft", &["list", "table", "ip", kube_proxy::rules::TABLE]).await.is_ok();
             assert_eq!(table, mode != iptables, "{mode:?}");

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use host::process;
-use host::tunables::{ensure_sysctl, sysctl};
+use host::system::tunables::{ensure_sysctl, sysctl};
 use kube_proxy::plan::{Frontend, Protocol, Ranges};
 use kube_proxy::{ProxyMode, localhost};
 use tokio::net::UdpSocket;

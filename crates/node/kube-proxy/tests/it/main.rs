@@ -40,9 +40,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use host::ipvs::{Ipvs as _, Kernel};
+use host::network::ipvs::{Ipvs as _, Kernel};
 use host::network::{self, NodeRanges};
-use host::nft::NftProgram;
+use host::network::nft::NftProgram;
 use kube_proxy::ProxyMode;
 use kube_proxy::conntrack;
 use kube_proxy::iptables::Iptables;
@@ -109,7 +109,7 @@ impl World {
         self.mode.reconcile(plan, &changes).await.unwrap();
         self.plan = plan.clone();
         let stale = conntrack::stale_after_changes(&changes);
-        conntrack::delete_entries(host::ip_family::IpFamily::V4, stale).await.unwrap();
+        conntrack::delete_entries(host::network::ip_family::IpFamily::V4, stale).await.unwrap();
     }
 }
 

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use host::nft::Nft;
+use host::network::nft::Nft;
 use host::process;
 use kube_proxy::ProxyMode;
 use kube_proxy::nftables::parse_listing;
@@ -50,7 +50,7 @@ pub fn at(last: u8) -> SocketAddr {
 /// The table holds exactly the plan's rules.
 pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
     let listing =
-        world.nft.list(host::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
+        world.nft.list(host::network::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
     rules::difference(parse_listing(&listing).as_ref(), &rules::build(plan, &ranges()))
 }
 

@@ -238,7 +238,7 @@ impl Config {
             network_problem: None,
             self_test: None,
             process_reports: Default::default(),
-            cni_plugins: host::distribution::cni_plugins_dir(),
+            cni_plugins: host::system::distribution::cni_plugins_dir(),
             external_cni: false,
             install_cni_config: false,
             standard_paths: false,
@@ -290,7 +290,7 @@ impl Config {
     /// Resolves the data directory, so that paths below it match the mount table and keep their meaning while running.
     pub(crate) fn resolve_data_dir(&mut self) -> std::io::Result<()> {
         self.configured_data_dir = std::path::absolute(&self.data_dir)?;
-        self.data_dir = host::paths::resolve(&self.data_dir)?;
+        self.data_dir = host::files::paths::resolve(&self.data_dir)?;
         Ok(())
     }
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use api_machinery::value_ext::ValueExt;
 use cri::messages::PodSandboxState;
-use host::ip_family::IpFamily;
-use host::iptables::{Backend, Iptables, TableMonitor};
+use host::network::ip_family::IpFamily;
+use host::network::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use serde_json::{Value, json};
 use small_code::CollectBTree;

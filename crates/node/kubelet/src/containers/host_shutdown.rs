@@ -35,7 +35,7 @@ pub struct Hold {
 impl Hold {
     /// Takes the hold for the node of this data directory.
     pub fn take(data_dir: &Path) -> io::Result<Hold> {
-        let lock = host::lock::acquire_private(&agent_dir_in(data_dir).join(LOCK_FILE))?;
+        let lock = host::files::lock::acquire_private(&agent_dir_in(data_dir).join(LOCK_FILE))?;
         Ok(Hold { _lock: lock })
     }
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use host::links::{Monitor, PodBridge, PodPort};
-use host::tunables::SYSCTL_CHECK_INTERVAL;
+use host::network::links::{Monitor, PodBridge, PodPort};
+use host::system::tunables::SYSCTL_CHECK_INTERVAL;
 use offload::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};

@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use cri::messages::Image;
-use host::damage::{self, FileError, spare};
+use host::files::damage::{self, FileError, spare};
 use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;

@@ -36,7 +36,7 @@ fn move_claim_records_of(pod_dir: &Path) -> io::Result<()> {
     }
 
     // If there are both, the earlier release ran last, and its records are the current ones.
-    host::remove::remove_tree(&pod_dir.join(CLAIMS_DIR))?;
+    host::files::remove::remove_tree(&pod_dir.join(CLAIMS_DIR))?;
     offload::fs::rename(earlier, pod_dir.join(CLAIMS_DIR))
 }
 

@@ -581,8 +581,8 @@ impl Kubelet {
                 reported_runtime_name: config.container_id_prefix(&runtime_name),
                 runtime_name,
                 unsafe_sysctls: config.allowed_unsafe_sysctls.clone(),
-                app_armor: host::kernel_features::has_app_armor(),
-                selinux: host::kernel_features::has_container_selinux(),
+                app_armor: host::system::kernel_features::has_app_armor(),
+                selinux: host::system::kernel_features::has_container_selinux(),
                 max_restart_delay: config.timing.max_restart_delay,
             },
             cluster: ClusterFacts {

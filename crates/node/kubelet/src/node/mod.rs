@@ -319,7 +319,7 @@ impl NodeStatusManager {
         }
         let unmet = prerequisites::unmet(&self.config, status, images, imported);
 
-        let swap_bytes = host::tunables::swap()
+        let swap_bytes = host::system::tunables::swap()
             .map_err(|error| log("the size of swap", error))
             .map_or(0, |(_, bytes)| bytes);
 

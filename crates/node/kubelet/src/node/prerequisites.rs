@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use api_machinery::value_ext::ValueExt;
 use cri::messages::{Image, StatusResponse};
-use host::access::{NotExecutable, find_program, is_executable};
+use host::system::access::{NotExecutable, find_program, is_executable};
 use host::cgroup::Hierarchy;
 use serde_json::Value;
 use managed_runtime::archive::PAUSE_IMAGE;
@@ -114,7 +114,7 @@ fn read_only_cgroups() -> Option<String> {
         Hierarchy::V2(root) => root,
     };
 
-    match host::access::check_writable(&root).err()?.kind() {
+    match host::system::access::check_writable(&root).err()?.kind() {
         std::io::ErrorKind::ReadOnlyFilesystem => Some(format!("{} is read-only", root.display())),
         _ => None,
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use api_client::events::EventType;
 use futures::future::join_all;
-use host::logind::{Inhibitor, Logind, LogindPaths};
+use host::system::logind::{Inhibitor, Logind, LogindPaths};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::watch;
 use transport::retry::Backoff;

@@ -195,7 +195,7 @@ impl KubeletFlags {
                 addresses.push(*address);
                 continue;
             }
-            match host::links::primary_address(host::ip_family::IpFamily::of(*address)) {
+            match host::network::links::primary_address(host::network::ip_family::IpFamily::of(*address)) {
                 Ok(primary) => addresses.extend(primary),
                 Err(error) => tracing::warn!(%error, "failed to list the host's addresses"),
             }

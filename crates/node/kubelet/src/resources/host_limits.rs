@@ -1,7 +1,7 @@
 //! The cgroups and the swap with which this host can limit pods.
 
 use host::cgroup::Hierarchy;
-use host::tunables;
+use host::system::tunables;
 
 use crate::config::{Config, SwapBehavior};
 use crate::rules::podspec::SwapLimit;

@@ -76,7 +76,7 @@ fn allocate(pods_dir: &Path, uid: &str, subordinate: &str) -> io::Result<u32> {
 fn recorded_host_id(pod_dir: &Path) -> io::Result<Option<u32>> {
     let path = pod_dir.join(FILE);
     let Some(text) = read_optional(&path)? else { return Ok(None) };
-    match host::damage::decode_json(&path, text.as_bytes(), None) {
+    match host::files::damage::decode_json(&path, text.as_bytes(), None) {
         Ok(RangeRecord { version: FORMAT_VERSION, host_id }) if host_id >= IDS_PER_POD => Ok(Some(host_id)),
         _ => Err(io::Error::other(format!(
             "{} is damaged or of a newer format; delete that pod",

@@ -1,6 +1,6 @@
 //! `/metrics`: the kubelet's own metrics.
 
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use host::system::Disk;
 use instrumentation::Component;
 

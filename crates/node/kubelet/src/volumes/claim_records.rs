@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use host::damage;
+use host::files::damage;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use offload::PathExt;
 use pod_rules::volumes::annotation;

@@ -68,7 +68,7 @@ impl VolumeManager {
         match medium {
             Medium::Disk => return Ok(missing),
             // Not from the mount table, which grows with every such volume.
-            _ if !missing && host::bind_mounts::is_mount_point(path)? => return Ok(false),
+            _ if !missing && host::mount::bind_mounts::is_mount_point(path)? => return Ok(false),
             Medium::Memory { size } => self.mounts.tmpfs(path, size)?,
             Medium::HugePages { page_size, size } => self.mounts.hugetlbfs(path, page_size, size)?,
         }

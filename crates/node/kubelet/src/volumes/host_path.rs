@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use api_client::events::EventType;
-use host::known_mounts::{KnownMounts, MissingMount, is_volatile};
+use host::mount::known_mounts::{KnownMounts, MissingMount, is_volatile};
 use k8s_openapi::api::core::v1::{HostPathVolumeSource, Pod, Volume};
 use offload::PathExt;
 use offload::fs::File;

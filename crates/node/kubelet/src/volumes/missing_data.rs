@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result};
 use api_client::Api;
 use api_client::events::EventType;
 use api_machinery::clock::rfc3339;
-use host::known_mounts::is_volatile;
+use host::mount::known_mounts::is_volatile;
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};

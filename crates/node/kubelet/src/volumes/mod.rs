@@ -438,7 +438,7 @@ impl VolumeManager {
         self.release_images(uid).await?;
 
         for part in ["volumes", "volumeDevices", "volume-subpaths", CLAIMS_DIR] {
-            host::remove::remove_tree(&directory.join(part))?;
+            host::files::remove::remove_tree(&directory.join(part))?;
         }
         Ok(())
     }

@@ -62,10 +62,10 @@ pub(crate) async fn apply_fs_group(
     let path = path.to_owned();
     // Not a tracked task: the shutdown must not wait for a share that hangs.
     let walk = small_code::spawn_blocking(move || {
-        if policy == ChangePolicy::OnRootMismatch && host::fs_group::root_matches(&path, group) {
+        if policy == ChangePolicy::OnRootMismatch && host::files::fs_group::root_matches(&path, group) {
             return Ok(());
         }
-        host::fs_group::apply(&path, group)
+        host::files::fs_group::apply(&path, group)
     });
 
     if let Err(error) = walk.await.unwrap_or_else(|error| Err(error.into())) {

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use anyhow::Result;
-use host::project_quota;
+use host::mount::project_quota;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use pod_rules::local_path::is_size_enforced;
 use local_volumes::local_path;

@@ -85,7 +85,7 @@ impl VolumeManager {
 /// `may_be_replaced` says that another directory can take the place of `source`, as when a disk is mounted there.
 fn bind_once(mounts: &dyn Mounts, source: &Path, at: &Path, may_be_replaced: bool) -> io::Result<()> {
     if !mounts.under(at)?.is_empty() {
-        if !may_be_replaced || host::bind_mounts::is_same_file(source, at) {
+        if !may_be_replaced || host::mount::bind_mounts::is_same_file(source, at) {
             return Ok(());
         }
         host::mount::unmount_under(mounts, at)?;

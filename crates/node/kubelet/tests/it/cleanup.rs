@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 
 use host::mount::{LinuxMounts, Mounts};
-use host::remove::remove_tree;
+use host::files::remove::remove_tree;
 use serde_json::json;
 
 use crate::machine::{Machine, is_ready, until};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow};
 use api_client::informer::{Change, Informer};
 use api_client::{Api, Context, ObjectKey};
-use host::project_quota;
+use host::mount::project_quota;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
 use pod_rules::local_path::is_size_enforced;
@@ -46,7 +46,7 @@ pub fn erase(directory: &Path) -> io::Result<()> {
             format!("failed to release the quota of {}: {error}", directory.display()),
         )
     })?;
-    host::remove::remove_tree(directory)
+    host::files::remove::remove_tree(directory)
 }
 
 /// Without its disk, a directory is on the file system below, whose remedy would be the wrong one.

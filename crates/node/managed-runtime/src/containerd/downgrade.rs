@@ -35,7 +35,7 @@ fn has_running_shim_of_containerd_2(layout: &Layout) -> Result<bool, DaemonError
         let bootstrap: serde_json::Value = serde_json::from_slice(&bootstrap).unwrap_or_default();
 
         if bootstrap["version"].as_u64() >= Some(TASK_API_OF_CONTAINERD_2)
-            && host::bind_mounts::is_mount_point(&bundle.join("rootfs")).unwrap_or(false)
+            && host::mount::bind_mounts::is_mount_point(&bundle.join("rootfs")).unwrap_or(false)
         {
             return Ok(true);
         }

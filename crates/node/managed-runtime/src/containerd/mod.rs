@@ -48,7 +48,7 @@ impl Containerd {
             host::mount::filesystem_of(&layout.directory).map_err(DaemonError::file(&layout.directory))?;
         // Overlay on overlay is refused by the kernel.
         let snapshotter = if filesystem == "overlay" { "native" } else { "overlayfs" };
-        let pools = host::kernel_features::huge_pages()
+        let pools = host::system::kernel_features::huge_pages()
             .map_err(DaemonError::file(Path::new("/sys/kernel/mm/hugepages")))?;
 
         let facts = HostCapabilities {
@@ -57,7 +57,7 @@ impl Containerd {
             cni_plugins,
             sandbox_image: PAUSE_IMAGE.to_owned(),
             cgroup_driver: Driver::default(),
-            selinux: host::kernel_features::has_container_selinux(),
+            selinux: host::system::kernel_features::has_container_selinux(),
             huge_pages: pools.values().any(|bytes| *bytes > 0),
             has_bin_dirs: false,
         };
@@ -178,7 +178,7 @@ impl Containerd {
 
         for directory in node_files::files::list(&root).map_err(fail)? {
             if !hosts.keys().any(|name| directory.ends_with(name)) {
-                host::remove::remove_tree(&directory).map_err(fail)?;
+                host::files::remove::remove_tree(&directory).map_err(fail)?;
             }
         }
         Ok(())

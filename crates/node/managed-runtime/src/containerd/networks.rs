@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use cri::messages::GetContainerRequest;
-use host::links::{self, RouteSocket};
+use host::network::links::{self, RouteSocket};
 use host::mount::LinuxMounts;
 use host::process;
 use offload::PathExt;

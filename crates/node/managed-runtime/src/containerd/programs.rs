@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use host::access::{find_program, is_executable};
+use host::system::access::{find_program, is_executable};
 use offload::PathExt;
 
 pub const RUNC_SHIM: &str = "containerd-shim-runc-v2";

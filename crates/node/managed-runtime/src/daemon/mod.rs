@@ -7,7 +7,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use host::disk_reserve::DiskReserve;
+use host::system::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity, ProcessError};
 use offload::PathExt;
 use tokio::net::UnixStream;
@@ -32,7 +32,7 @@ pub enum DaemonError {
     },
     /// A record cannot be used.
     #[error(transparent)]
-    Record(#[from] host::damage::FileError),
+    Record(#[from] host::files::damage::FileError),
     /// The program could not be started, or an import failed.
     #[error(transparent)]
     Process(#[from] ProcessError),

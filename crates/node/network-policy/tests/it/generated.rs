@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use api_client::api::Decode;
 use api_machinery::entropy::Entropy;
-use host::ipvs::{Ipvs as _, Kernel};
-use host::nft::NftProgram;
+use host::network::ipvs::{Ipvs as _, Kernel};
+use host::network::nft::NftProgram;
 use kube_proxy::ProxyMode;
 use network_policy::Controller;
 use network_policy::pod::PolicyPod;

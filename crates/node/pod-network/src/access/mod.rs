@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use api_client::Api;
 use api_client::informer::Informer;
-use host::forwarding::{self, ForwardingRecord};
-use host::links::{self, LinkError};
-use host::nft::{Nft, NftError};
+use host::network::forwarding::{self, ForwardingRecord};
+use host::network::links::{self, LinkError};
+use host::network::nft::{Nft, NftError};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use api_client::Api;
 use api_client::informer::Informer;
-use host::links::{LinkError, Monitor, RouteSocket};
+use host::network::links::{LinkError, Monitor, RouteSocket};
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use host::forwarding::SeparateLinks;
-use host::ip_family::IpFamily;
+use host::network::forwarding::SeparateLinks;
+use host::network::ip_family::IpFamily;
 use ipnet::IpNet;
 use serde_json::Value;
 

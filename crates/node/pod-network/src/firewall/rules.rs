@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
-use host::iptables::ALLOW_CHAIN_PREFIX;
+use host::network::ip_family::IpFamily;
+use host::network::iptables::ALLOW_CHAIN_PREFIX;
 use ipnet::IpNet;
 
 /// The conntrack mark that kube-proxy gives connections through a node port, an external IP or a load balancer.

@@ -4,7 +4,7 @@ mod routing;
 
 use anyhow::{Result, bail};
 use clap::{Args, ValueEnum};
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 
 pub use self::routing::RoutingFlags;
 use crate::plan::{Backend, Mode};

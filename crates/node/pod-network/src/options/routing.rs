@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result};
 use clap::Args;
-use host::ip_family::IpFamily;
+use host::network::ip_family::IpFamily;
 use ipnet::IpNet;
 
 use super::BackendFlags;

@@ -2,8 +2,8 @@
 
 use std::io::ErrorKind;
 
-use host::ip_family::IpFamily;
-use host::nft::{Nft, NftError};
+use host::network::ip_family::IpFamily;
+use host::network::nft::{Nft, NftError};
 use transport::retry::Backoff;
 
 use super::plan::{PORT, Settings};

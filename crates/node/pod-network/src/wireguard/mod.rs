@@ -10,9 +10,9 @@ mod tests;
 
 use std::time::Duration;
 
-use host::links::{self, Change, LinkError};
-use host::nft::{Nft, NftError};
-use host::wireguard::{self, Device, PublicKey, WireGuardError};
+use host::network::links::{self, Change, LinkError};
+use host::network::nft::{Nft, NftError};
+use host::network::wireguard::{self, Device, PublicKey, WireGuardError};
 use k8s_openapi::api::core::v1::Node;
 use tokio::sync::watch;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use host::links::{Route, Underlay};
-use host::wireguard::{self, Change, PublicKey};
+use host::network::links::{Route, Underlay};
+use host::network::wireguard::{self, Change, PublicKey};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 

@@ -1,7 +1,7 @@
 //! Table tests of peers, for Nodes that tell the truth and Nodes that do not.
 
-use host::links::Underlay;
-use host::wireguard::{Change, Device, Peer};
+use host::network::links::Underlay;
+use host::network::wireguard::{Change, Device, Peer};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::json;
 

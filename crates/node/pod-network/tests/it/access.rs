@@ -1,6 +1,6 @@
 //! What the rules against other machines start from, before the API server has responded.
 
-use host::nft::NftProgram;
+use host::network::nft::NftProgram;
 use host::process::run;
 use pod_network::Mode;
 use pod_network::access::{Access, Clients, Settings, UpgradeTrial};

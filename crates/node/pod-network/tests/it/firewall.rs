@@ -1,7 +1,7 @@
 //! The chains that allow pod traffic, with the real iptables and nft.
 
-use host::ip_family::IpFamily;
-use host::iptables::{ALLOW_CHAIN_PREFIX, Backend, Iptables, removal_script};
+use host::network::ip_family::IpFamily;
+use host::network::iptables::{ALLOW_CHAIN_PREFIX, Backend, Iptables, removal_script};
 use host::process::run;
 use pod_network::firewall::{self, Config};
 

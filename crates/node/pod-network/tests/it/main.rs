@@ -6,7 +6,7 @@ mod wireguard;
 
 use std::time::Duration;
 
-use host::links::{self, Change, Monitor, Underlay};
+use host::network::links::{self, Change, Monitor, Underlay};
 use host::process::run;
 use k8s_openapi::api::core::v1::Node;
 use pod_network::plan::{DEVICE, Mode, PROTOCOL, Plan, plan};

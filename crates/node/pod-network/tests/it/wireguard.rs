@@ -4,8 +4,8 @@ use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use host::links::{self, in_namespace};
-use host::nft::{Nft, NftProgram};
+use host::network::links::{self, in_namespace};
+use host::network::nft::{Nft, NftProgram};
 use k8s_openapi::api::core::v1::Node;
 use offload::fs::File;
 use pod_network::wireguard::{KEY_ANNOTATION, Settings, Tunnel, encode_key};
@@ -71,7 +71,7 @@ impl Machine {
             let tunnel = Tunnel::prepare(settings, &NftProgram::new(Default::default())).await.expect("prepared");
             assert_eq!(*tunnel.problem().borrow(), None);
 
-            let device = host::wireguard::read("skiff-wg").await.expect("readable").expect("a device");
+            let device = host::network::wireguard::read("skiff-wg").await.expect("readable").expect("a device");
             let node = json!({
                 "metadata": {"name": number.to_string(), "annotations": {KEY_ANNOTATION: device.public_key.map(encode_key)}},
                 "spec": {"podCIDRs": [format!("10.42.{number}.0/24"), format!("fd42:0:0:{number}::/64")]},
@@ -86,8 +86,8 @@ impl Machine {
         self.run(async || tunnel.sync(nodes, 0).await.outcome.expect("synced"));
     }
 
-    fn device(&self) -> host::wireguard::Device {
-        self.run(async || host::wireguard::read("skiff-wg").await.expect("readable").expect("a device"))
+    fn device(&self) -> host::network::wireguard::Device {
+        self.run(async || host::network::wireguard::read("skiff-wg").await.expect("readable").expect("a device"))
     }
 }
 

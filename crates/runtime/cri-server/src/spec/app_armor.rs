@@ -45,7 +45,7 @@ fn find_parser(node: &Node) -> Option<PathBuf> {
     if !node.has_app_armor || node.is_in_user_namespace {
         return None;
     }
-    ["apparmor_parser", "/sbin/apparmor_parser"].into_iter().find_map(host::access::find_program)
+    ["apparmor_parser", "/sbin/apparmor_parser"].into_iter().find_map(host::system::access::find_program)
 }
 
 async fn is_loaded(name: &str) -> Result<bool> {

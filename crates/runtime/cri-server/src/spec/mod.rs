@@ -18,7 +18,7 @@ use std::path::{Component, Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use cri::messages::{ContainerConfig, IdMapping, LinuxContainerSecurityContext, SeLinuxOption};
-use host::damage::{Damage, FileError, spare};
+use host::files::damage::{Damage, FileError, spare};
 use oci_runtime::SPEC_FILE;
 use oci_spec::runtime::{
     Linux, LinuxIdMapping, LinuxIdMappingBuilder, LinuxNamespace, LinuxNamespaceType, Process, Root, Spec,

@@ -9,7 +9,7 @@ use crate::node::{Node, Pod, directory, isolated, shell, strings};
 
 /// The test has its own PID namespace, so these are all its own.
 pub fn processes_named(name: &str) -> Vec<Identity> {
-    host::machines::find_processes(|arguments| {
+    host::process::machines::find_processes(|arguments| {
         arguments.first().is_some_and(|program| program.ends_with(name))
     })
     .unwrap()

@@ -33,7 +33,7 @@ pub fn apply(path: &Path, kind: &Kind, attributes: &Attributes) -> io::Result<()
             mode &= !SET_ID_BITS;
         }
         // An ordinary user only takes a program out of the image, and must be able to remove the rest.
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !host::access::is_root() => {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !host::system::access::is_root() => {
             mode = mode & !SET_ID_BITS | 0o700;
         }
         result => result?,

@@ -171,7 +171,7 @@ impl Unpacker<'_> {
         let path = self.root.join(relative);
         if metadata_if_present(&path)?.is_some() {
             self.last_parent = None;
-            host::remove::remove_tree(&path)?;
+            host::files::remove::remove_tree(&path)?;
         }
         Ok(path)
     }

@@ -22,7 +22,7 @@ pub fn lacks_real_root() -> bool {
         let map = fs::read_to_string("/proc/self/uid_map");
         map.is_ok_and(|map| !map.split_whitespace().eq(["0", "0", "4294967295"]))
     });
-    *IS_INSIDE || !host::access::is_root()
+    *IS_INSIDE || !host::system::access::is_root()
 }
 
 fn opaque_xattr() -> &'static str {

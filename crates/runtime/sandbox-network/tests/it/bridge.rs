@@ -48,7 +48,7 @@ async fn addresses_go_round_and_those_of_lost_sandboxes_are_reclaimed() {
     node.detach(&node.pod("b")).await;
     assert_eq!(node.attach(&first).await, ["10.42.0.4"]);
 
-    host::remove::remove_tree(&node.path("sandboxes/c")).unwrap();
+    host::files::remove::remove_tree(&node.path("sandboxes/c")).unwrap();
     assert_eq!(node.attach(&node.pod("last")).await, ["10.42.0.5"]);
 }
 

@@ -3,7 +3,7 @@
 use std::net::UdpSocket;
 
 use cri::messages::{PortMapping, Protocol};
-use host::tunables::sysctl;
+use host::system::tunables::sysctl;
 
 use crate::node::{DUAL_STACK, Node, Pod, observed_source, shell};
 

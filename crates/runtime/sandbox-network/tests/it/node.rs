@@ -109,7 +109,7 @@ impl Pod {
     }
 
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        host::links::in_namespace(&self.namespace, work).unwrap()
+        host::network::links::in_namespace(&self.namespace, work).unwrap()
     }
 
     pub fn listen(&self) -> TcpListener {

@@ -1,6 +1,6 @@
 //! Repairing the bridge after other programs have changed it.
 
-use host::links::{PodBridge, RouteSocket};
+use host::network::links::{PodBridge, RouteSocket};
 
 use crate::node::{DUAL_STACK, Node, observed_source, shell};
 

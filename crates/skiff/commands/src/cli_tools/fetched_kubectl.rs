@@ -33,7 +33,7 @@ pub fn obtain(data_dir: &Path) -> Result<PathBuf> {
 
 /// Under sudo, `HOME` may be that of a user whose files root must not run.
 fn cache_dir() -> Result<PathBuf> {
-    if host::access::is_root() {
+    if host::system::access::is_root() {
         return Ok(installer::service::CACHE_DIR.into());
     }
 

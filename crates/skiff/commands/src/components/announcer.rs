@@ -31,7 +31,7 @@ pub struct AnnouncerFlags {
 pub async fn run(flags: AnnouncerFlags, shutdown: CancellationToken) -> Result<()> {
     let context = BaseContext::new(&shutdown).connect(&flags.kubeconfig)?;
     let address = flags.node_ip.unwrap_or_else(host::network::primary_address);
-    let underlay = host::links::underlay(address).await.context("--node-ip")?;
+    let underlay = host::network::links::underlay(address).await.context("--node-ip")?;
     let node_name = node_name(flags.hostname_override.as_deref())?;
 
     let outcome = load_balancers::announce(context.clone(), node_name, underlay.link).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result};
 use api_client::Api;
 use api_client::options::BaseContext;
-use host::nft::NftProgram;
+use host::network::nft::NftProgram;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::ListParams;
 use kube_proxy::options::KubeProxyFlags;

@@ -49,7 +49,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     let config = pod_network::Config {
         node_name: node_name(flags.hostname_override.as_deref())?,
         mode: flags.pod_network.mode(),
-        underlay: host::links::underlay(address).await.context("--node-ip")?,
+        underlay: host::network::links::underlay(address).await.context("--node-ip")?,
         secondary: None,
         families: Vec::new(),
         tunnel: None,
@@ -60,7 +60,7 @@ pub async fn run(flags: PodNetworkFlags, shutdown: CancellationToken) -> Result<
     let mut components = tokio::task::JoinSet::new();
     let name = config.node_name.clone();
     flags.network_policy.start(&mut components, context.clone(), name, None, FilteredBridges::All).await?;
-    let families = [host::ip_family::IpFamily::of(address)].into();
+    let families = [host::network::ip_family::IpFamily::of(address)].into();
     let firewall =
         firewall::Config { bridge: host_setup::cni_config::BRIDGE, families, services: vec![], dns: vec![] };
     let firewall = firewall::run(context.clone(), firewall, None);

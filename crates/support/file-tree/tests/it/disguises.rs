@@ -82,7 +82,7 @@ impl Disguiser {
             }
             12 => fs::remove_file(&file).and_then(|()| symlink(format!("missing/{}", self.below(10)), &file)),
             13 => fs::set_permissions(&file, Permissions::from_mode(self.below(0o1000) as u32)),
-            14 => host::remove::remove_tree(&directory.join("c")),
+            14 => host::files::remove::remove_tree(&directory.join("c")),
             _ => fs::create_dir(&directory),
         }
     }

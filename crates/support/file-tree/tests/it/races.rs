@@ -81,7 +81,7 @@ impl Mutator {
             10 => fs::rename(&path, &other)?,
             11 => exchange(&path, &other)?,
             12 => fs::remove_file(&path)?,
-            13 if offset % 4 == 0 => host::remove::remove_tree(&path)?,
+            13 if offset % 4 == 0 => host::files::remove::remove_tree(&path)?,
             14 => symlink(format!("missing/{offset}"), &path)?,
             15 => rustix::fs::mknodat(CWD, &path, FileType::Fifo, Mode::RUSR, 0)?,
             16 => rustix::fs::lsetxattr(&path, "trusted.n", &offset.to_le_bytes(), XattrFlags::empty())?,

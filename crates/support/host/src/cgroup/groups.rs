@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{Hierarchy, Limits};
-use crate::dbus::{Bus, MethodError, Target, Value};
+use crate::system::dbus::{Bus, MethodError, Target, Value};
 
 pub(super) const PRIVATE_SOCKET: &str = "/run/systemd/private";
 const MANAGER: Target<'_> = Target {

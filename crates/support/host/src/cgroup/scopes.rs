@@ -9,7 +9,7 @@ use super::groups::{
 };
 use super::{Hierarchy, Limits, cgroup_directory};
 use crate::containers::device_filter::{AllowedDevice, DeviceKind};
-use crate::dbus::Value;
+use crate::system::dbus::Value;
 
 /// Creates the scope whose cgroup is `path`, with the process `pid` in it. `devices` is needed on cgroup v1, where systemd
 /// would otherwise allow all. `oom_kills_all` is `memory.oom.group`.

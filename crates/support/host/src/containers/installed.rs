@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::access::find_program;
+use crate::system::access::find_program;
 
 /// The handler, and the RuntimeClass, of NVIDIA's runtime.
 pub const NVIDIA: &str = "nvidia";

@@ -19,7 +19,7 @@ use std::process::Stdio;
 
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
-use crate::spawn::spawn;
+use crate::process::spawn::spawn;
 
 // The monitor is built without libraries. Every build for an architecture checks its numbers.
 const _: () = {

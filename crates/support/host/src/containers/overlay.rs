@@ -40,11 +40,11 @@ pub fn mount_overlay(layers: &[PathBuf], at: &Path, flags: MountFlags, options: 
 pub fn try_overlay(directory: &Path) -> io::Result<()> {
     let scratch = std::path::absolute(directory)?.join(format!(".skiff-overlay-test-{}", std::process::id()));
     // An interrupted process may have had the same PID, as before a reboot.
-    crate::remove::remove_tree(&scratch)?;
+    crate::files::remove::remove_tree(&scratch)?;
     offload::fs::create_dir(&scratch)?;
 
     let outcome = offload::in_place(|| in_directory(&scratch, mount_and_rename_a_file));
-    crate::remove::remove_tree(&scratch).and(outcome)
+    crate::files::remove::remove_tree(&scratch).and(outcome)
 }
 
 /// Works in the current directory, on a thread of its own.

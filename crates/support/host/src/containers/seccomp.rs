@@ -46,7 +46,7 @@ pub fn hide_newer_syscalls(last_known: u32) -> Filter {
     Filter { instructions, flags: FLAG_SPEC_ALLOW }
 }
 
-/// A filter that keeps files in their [projects](crate::project_quota). Outside a user namespace, the kernel lets any owner
+/// A filter that keeps files in their [projects](crate::mount::project_quota). Outside a user namespace, the kernel lets any owner
 /// of a file take it out. A filter cannot read which attributes a call changes, so it denies `chattr` altogether.
 #[must_use]
 pub fn deny_attribute_changes() -> Filter {

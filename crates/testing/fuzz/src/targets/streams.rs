@@ -3,7 +3,7 @@
 use std::fmt::Display;
 
 use bytes::BytesMut;
-use host::dbus::Message;
+use host::system::dbus::Message;
 use streaming::{spdy, websocket};
 use tokio_util::codec::Decoder;
 

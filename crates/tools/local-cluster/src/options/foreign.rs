@@ -233,7 +233,7 @@ pub(super) fn find_lowest_allowed_port() -> i64 {
     if user_namespace::is_privileged() || sudo::has_dropped_root() {
         return 0;
     }
-    host::tunables::sysctl("net/ipv4/ip_unprivileged_port_start").unwrap_or(1024)
+    host::system::tunables::sysctl("net/ipv4/ip_unprivileged_port_start").unwrap_or(1024)
 }
 
 #[cfg(test)]

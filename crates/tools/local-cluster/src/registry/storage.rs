@@ -54,7 +54,7 @@ fn list_names(directory: &Path) -> io::Result<Vec<String>> {
 impl Storage {
     /// Discards unfinished uploads.
     pub fn open(root: PathBuf) -> io::Result<Self> {
-        host::remove::remove_tree(&root.join("uploads"))?;
+        host::files::remove::remove_tree(&root.join("uploads"))?;
         for directory in ["blobs", "repositories", "uploads"] {
             host::files::create_dir(&root.join(directory), 0o700)?;
         }

@@ -67,7 +67,7 @@ impl Manifests {
         for entry in offload::fs::read_dir(&self.all)? {
             let path = entry?.path();
             if now.duration_since(offload::fs::metadata(&path)?.modified()?).is_ok_and(|age| age > MAX_AGE) {
-                host::remove::remove_tree(&path)?;
+                host::files::remove::remove_tree(&path)?;
             }
         }
         Ok(())

@@ -73,7 +73,7 @@ impl Node for Site {
     }
 
     async fn remove_scratch(&self) -> Result<()> {
-        Ok(host::remove::remove_tree(&self.scratch)?)
+        Ok(host::files::remove::remove_tree(&self.scratch)?)
     }
 
     async fn pause(&self, _: Duration) -> Result<Option<()>> {
@@ -101,7 +101,7 @@ impl Site {
         );
 
         let program =
-            Program::at(host::access::find_program("restic").expect("restic is installed")).await.unwrap();
+            Program::at(host::system::access::find_program("restic").expect("restic is installed")).await.unwrap();
         let restic =
             Restic::start(program, "password".to_owned(), data.join("work"), backend, &Entropy::from_os())
                 .await

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use host::arp::{ArpEndpoint, MacAddress, Operation, Packet};
+use host::network::arp::{ArpEndpoint, MacAddress, Operation, Packet};
 
 /// A host that was not heard for this many ticks is gone. A new server listens as long before it takes the address.
 const SILENCE_TICKS: u64 = 4;

@@ -10,8 +10,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
-use host::arp::{ArpEndpoint, ArpSocket, MacAddress, Packet, PacketSocket};
-use host::links::{self, Change, LinkError};
+use host::network::arp::{ArpEndpoint, ArpSocket, MacAddress, Packet, PacketSocket};
+use host::network::links::{self, Change, LinkError};
 use ipnet::Ipv4Net;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};

@@ -13,7 +13,7 @@ use apiserver::limits::Limits;
 use apiserver::tokens::Tokens;
 use apiserver::types::UserInfo;
 use apiserver::{ApiServer, Dependencies};
-use host::arp::{ArpEndpoint, ArpSocket, MacAddress, Operation, Packet, PacketSocket};
+use host::network::arp::{ArpEndpoint, ArpSocket, MacAddress, Operation, Packet, PacketSocket};
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;

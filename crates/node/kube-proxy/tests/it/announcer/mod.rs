@@ -3,7 +3,7 @@
 
 mod lan;
 
-use host::arp::ArpSocket;
+use host::network::arp::ArpSocket;
 use kube_proxy::announcer::election::TIMING;
 use serde_json::json;
 use tokio::time::Instant;
@@ -104,7 +104,7 @@ fn the_leader_survives_an_api_outage_and_yields_to_a_new_one() {
 #[test]
 fn packet_sockets_work_and_report_link_failures() {
     isolated(async |lan: Lan| {
-        let absent = host::arp::PacketSocket::open("absent").expect_err("there is no such link");
+        let absent = host::network::arp::PacketSocket::open("absent").expect_err("there is no such link");
         assert_eq!(absent.raw_os_error(), Some(19), "{absent}");
         let own = lan.client.hardware_address().expect("it is there");
         assert_ne!(own, lan.mac("n1"));

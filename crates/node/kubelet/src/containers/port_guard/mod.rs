@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use host::links::{LinkError, PodBridge, PortOwner, RouteSocket};
-use host::nft::netlink::Family;
-use host::nft::{Nft, NftError, NftProgram};
+use host::network::links::{LinkError, PodBridge, PortOwner, RouteSocket};
+use host::network::nft::netlink::Family;
+use host::network::nft::{Nft, NftError, NftProgram};
 use offload::fs::File;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard, Notify};

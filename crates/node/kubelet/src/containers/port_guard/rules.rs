@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::net::IpAddr;
 
-use host::ip_family::IpFamily;
-use host::links::{PodBridge, PortOwner};
-use host::nft::netlink::{Change, ElementChange};
+use host::network::ip_family::IpFamily;
+use host::network::links::{PodBridge, PortOwner};
+use host::network::nft::netlink::{Change, ElementChange};
 use ipnet::IpNet;
 
 /// The name of the tables, in the families `bridge`, `ip` and `ip6`.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use host::resolv_conf::{DEFAULT_PATH, NameServer, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub};
+use host::network::resolv_conf::{DEFAULT_PATH, NameServer, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub};
 
 use crate::rules::podspec::Resolver;
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::damage::{self, Format};
+use host::files::damage::{self, Format};
 use offload::{Mutex, PathExt};
 use serde::{Deserialize, Serialize};
 use small_code::{CollectBTree, StableSort};

@@ -260,7 +260,7 @@ impl ArchiveImporter {
     fn publish_failures(&self) -> io::Result<()> {
         let Some(record) = &self.record else { return Ok(()) };
         if self.failures.is_empty() {
-            return host::remove::remove_tree(&failures_file(record));
+            return host::files::remove::remove_tree(&failures_file(record));
         }
 
         let mut messages = BTreeMap::new();

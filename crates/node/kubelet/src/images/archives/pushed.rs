@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cri::messages::Image;
-use host::damage::{self, Format};
+use host::files::damage::{self, Format};
 use image_store::parts::ImageParts;
 use offload::PathExt;
 use offload::fs::{File, TryLockError};
@@ -103,7 +103,7 @@ impl PushedImages {
         // Outside the directory, whose changes the kubelet watches.
         let path = self.agent_dir.join("pushed-images.lock");
         let failed = || format!("failed to lock {}", path.display());
-        let lock = host::lock::open_private(&path).with_context(failed)?;
+        let lock = host::files::lock::open_private(&path).with_context(failed)?;
         loop {
             match lock.try_lock() {
                 Ok(()) => break,

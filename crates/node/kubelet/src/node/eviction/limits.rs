@@ -1,7 +1,7 @@
 //! Local ephemeral storage limits, which the kernel does not enforce. Pure.
 
 use api_machinery::quantity::{Notation, Quantity};
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use crate::rules::pod::{all_containers, spec};

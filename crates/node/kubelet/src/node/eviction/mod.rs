@@ -19,7 +19,7 @@ use api_client::events::EventType;
 use api_client::informer::Informer;
 use api_machinery::clock::Clock;
 use futures::future::join_all;
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
 use offload::Mutex;

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use api_machinery::quantity::{Notation, Quantity};
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use small_code::StableSort;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use host::damage::{self, FileError, Format};
+use host::files::damage::{self, FileError, Format};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 

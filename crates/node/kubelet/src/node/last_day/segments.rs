@@ -7,7 +7,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use host::damage;
+use host::files::damage;
 use offload::fs::File;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::Path;
 
 use host::cgroup::Usage;
-use host::process_usage::ProcessUsage;
+use host::cgroup::process_usage::ProcessUsage;
 use jiff::Timestamp;
 use tokio::net::UnixStream;
 

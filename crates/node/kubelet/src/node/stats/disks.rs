@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use host::disk_usage::{DiskUsage, taken};
+use host::files::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use host::disk_usage::{DiskUsage, taken};
+use host::files::disk_usage::{DiskUsage, taken};
 use host::system::Disk;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use offload::PathExt;

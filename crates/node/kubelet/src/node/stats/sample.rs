@@ -102,7 +102,7 @@ impl Stats {
 
     async fn traffic_of_sandbox(&self, id: &str) -> anyhow::Result<Vec<LinkStats>> {
         let namespace = open_network_namespace(self.runtime.as_ref(), id).await?;
-        let read = move || host::links::in_namespace(&namespace, || host::network::link_stats(None));
+        let read = move || host::network::links::in_namespace(&namespace, || host::network::link_stats(None));
         Ok(small_code::spawn_blocking(read).await???)
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use host::cgroup::{Memory, Pressure, Stall, Usage};
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use host::network::LinkStats;
 use host::system::{Disk, MemoryUse};
 use jiff::Timestamp;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use host::cgroup::{Cpu, Driver, Hierarchy, Memory, Usage};
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use host::network::{LinkCounters, LinkStats};
 use host::system::{Disk, MemoryUse};
 use jiff::Timestamp;

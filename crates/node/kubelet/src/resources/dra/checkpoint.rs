@@ -124,7 +124,7 @@ impl Checkpoint {
             if file.extension().is_none_or(|extension| extension != "json") {
                 continue;
             }
-            match host::damage::read_json::<ClaimState>(file, None) {
+            match host::files::damage::read_json::<ClaimState>(file, None) {
                 Ok(claim) => checkpoint.claims.extend(claim.map(|claim| (claim.key(), claim))),
                 Err(error) => checkpoint.damage = Some(error.to_string()),
             }

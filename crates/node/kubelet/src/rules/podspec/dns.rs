@@ -1,7 +1,7 @@
 //! A sandbox's resolver configuration, from the pod's policy, the cluster's servers and the node's own resolver.
 
 use cri::messages::DnsConfig;
-use host::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, set_option};
+use host::network::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, set_option};
 use k8s_openapi::api::core::v1::{Pod, PodDNSConfig};
 
 use super::ClusterFacts;

@@ -147,7 +147,7 @@ impl CsiManager {
             events,
             tokens,
             mounts,
-            has_selinux: host::kernel_features::has_container_selinux(),
+            has_selinux: host::system::kernel_features::has_container_selinux(),
             state: Mutex::default(),
             volume_locks: KeyedLock::default(),
             drivers_without_attachments: watch::Sender::default(),

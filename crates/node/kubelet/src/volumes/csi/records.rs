@@ -322,6 +322,6 @@ mod tests {
         let volume = pending_unstage(&paths).unwrap().remove(0);
         std::fs::remove_file(&file).unwrap();
         volume.write_unstage_file(&paths).unwrap();
-        assert_eq!(std::fs::read(file).unwrap(), host::damage::with_checksum(text.into()));
+        assert_eq!(std::fs::read(file).unwrap(), host::files::damage::with_checksum(text.into()));
     }
 }

@@ -82,7 +82,7 @@ impl CsiManager {
             self.unstage_in_background(volume.clone());
             return Ok(());
         }
-        host::remove::remove_tree(&volume.staging_dir(&self.paths))
+        host::files::remove::remove_tree(&volume.staging_dir(&self.paths))
     }
 
     /// Continues the unstaging that an earlier kubelet left unfinished.

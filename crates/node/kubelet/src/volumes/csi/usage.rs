@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use host::disk_usage::DiskUsage;
+use host::files::disk_usage::DiskUsage;
 use host::system::Disk;
 use tokio::task::JoinHandle;
 

@@ -113,7 +113,7 @@ impl DeletedVolumes {
     }
 
     fn measure(&self, base: &Path, id: &str) -> io::Result<()> {
-        let bytes = host::disk_usage::taken(&super::Entry::new(base, id).data())?.bytes;
+        let bytes = host::files::disk_usage::taken(&super::Entry::new(base, id).data())?.bytes;
         self.rewrite(base, id, &|kept| kept.record.volume.bytes = Some(bytes))
     }
 

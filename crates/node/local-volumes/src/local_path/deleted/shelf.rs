@@ -138,7 +138,7 @@ impl Entry {
         for name in [DATA, ERASING] {
             quota::erase(&self.0.join(name))?;
         }
-        host::remove::remove_tree(&self.0)
+        host::files::remove::remove_tree(&self.0)
     }
 }
 

@@ -223,7 +223,7 @@ fn list(parent: &Path, volumes: Option<&BTreeSet<String>>) -> io::Result<Listing
 
 fn measure(directory: &Path) -> io::Result<Measurement> {
     // A volume of a `pathPattern` is listed by its record, which is a link to it.
-    let used = host::disk_usage::taken(&directory.real_path()?)?;
+    let used = host::files::disk_usage::taken(&directory.real_path()?)?;
     // These fail if it has gone meanwhile, when the walk may have found only a part.
     let device = host::mount::mount_containing(directory)?.device;
     let real_path = directory.real_path()?;

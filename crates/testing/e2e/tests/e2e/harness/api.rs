@@ -316,7 +316,7 @@ impl<'a> Api<'a> {
     /// Runs `work` in the machine's network namespace.
     fn run<T: Send>(&self, work: impl AsyncFnOnce() -> Result<T> + Send) -> Result<T> {
         let network = offload::fs::File::open(format!("/proc/{}/ns/net", self.cluster.holder()))?;
-        host::links::in_namespace(&network, || {
+        host::network::links::in_namespace(&network, || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async {
                 tokio::time::timeout(TIMEOUT, work())

@@ -295,7 +295,7 @@ impl Machine {
 
             damage.apply(path);
             self.assert_refused(path, *damage);
-            host::remove::remove_tree(path).expect("removed");
+            host::files::remove::remove_tree(path).expect("removed");
             std::fs::copy(&intact, path).expect("put back");
         }
     }

@@ -3,7 +3,7 @@
 use std::io;
 
 use async_trait::async_trait;
-use host::logind::Inhibitor;
+use host::system::logind::Inhibitor;
 use tokio::sync::mpsc;
 
 use super::*;

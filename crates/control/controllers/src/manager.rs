@@ -3,18 +3,17 @@
 use api_client::Context;
 use api_client::service_account::ServiceAccountClients;
 
-use crate::informers::Informers;
-use crate::resources::Resources;
-use crate::selection::Selection;
-use crate::tuning::Tuning;
-use crate::{
-    attach_detach, bootstrap_tokens, certificates, cluster_role_aggregation, cron_job, daemon_set,
-    deployment, device_taint_eviction, disruption, endpoint_slice, endpoint_slice_mirroring, endpoints,
-    ephemeral_volume, garbage_collector, horizontal_pod_autoscaler, job, legacy_token_cleaner, local_path,
-    namespace, node_ipam, node_lifecycle, persistent_volume, pod_gc, replica_set, resource_claim,
-    resource_quota, root_ca, selection, service_account, service_account_token, service_cidr, stateful_set,
-    storage_migration, ttl_after_finished, volume_protection,
-};
+use crate::framework::informers::Informers;
+use crate::framework::resources::Resources;
+use crate::framework::selection::Selection;
+use crate::framework::tuning::Tuning;
+use crate::storage::{attach_detach, ephemeral_volume, local_path, persistent_volume, volume_protection};
+use crate::access::{bootstrap_tokens, certificates, cluster_role_aggregation, legacy_token_cleaner, root_ca, service_account, service_account_token};
+use crate::workloads::{cron_job, daemon_set, deployment, disruption, horizontal_pod_autoscaler, job, replica_set, stateful_set, ttl_after_finished};
+use crate::nodes::{device_taint_eviction, node_ipam, node_lifecycle, pod_gc, resource_claim};
+use crate::network::{endpoint_slice, endpoint_slice_mirroring, endpoints, service_cidr};
+use crate::all_kinds::{garbage_collector, namespace, resource_quota, storage_migration};
+use crate::framework::selection;
 
 /// The configuration of all controllers.
 #[derive(Clone, Debug, Default)]

@@ -17,10 +17,10 @@ use clap::{ArgAction, Args};
 use field_support::flags::Program;
 
 pub use self::settings::ControllerSettings;
-use crate::certificates::signer::Authorities;
-use crate::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
-use crate::node_ipam::Allocations;
-use crate::service_account_token::Signer;
+use crate::access::certificates::signer::Authorities;
+use crate::access::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
+use crate::nodes::node_ipam::Allocations;
+use crate::access::service_account_token::Signer;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-controller-manager";
@@ -253,12 +253,12 @@ mod tests {
     #[test]
     fn node_and_controller_flags_take_effect() {
         let usual = config("").expect("defaults");
-        assert_eq!(usual.node_lifecycle, crate::node_lifecycle::Policy::default());
+        assert_eq!(usual.node_lifecycle, crate::nodes::node_lifecycle::Policy::default());
         assert_eq!(usual.controllers, crate::Selection::default());
         assert_eq!(usual.tuning, crate::Tuning::default());
         let hasty = config("--legacy-service-account-token-clean-up-period 24h").expect("a period");
         assert_eq!(hasty.tuning.legacy_token_clean_up, Duration::from_secs(24 * 3600));
-        assert_eq!(usual.autoscaling, crate::horizontal_pod_autoscaler::Settings::default());
+        assert_eq!(usual.autoscaling, crate::workloads::horizontal_pod_autoscaler::Settings::default());
         let given = config(
             "--controllers=*,-deployment-controller --node-monitor-grace-period 20s --node-eviction-rate 0 \
              --unhealthy-zone-threshold 0.5",

@@ -8,8 +8,8 @@ use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
 
-use crate::node_ipam::{Allocations, DEFAULT_MASK_SIZES, MaskSizes};
-use crate::tuning::Tuning;
+use crate::nodes::node_ipam::{Allocations, DEFAULT_MASK_SIZES, MaskSizes};
+use crate::framework::tuning::Tuning;
 
 /// The controller manager's flags that name neither addresses nor credentials.
 #[derive(Args, Clone, Debug)]
@@ -136,8 +136,8 @@ struct NodeLifecycle {
 }
 
 impl NodeLifecycle {
-    fn policy(&self, evicts: bool) -> crate::node_lifecycle::Policy {
-        crate::node_lifecycle::Policy {
+    fn policy(&self, evicts: bool) -> crate::nodes::node_lifecycle::Policy {
+        crate::nodes::node_lifecycle::Policy {
             evicts,
             grace: self.node_monitor_grace_period,
             startup_grace: self.node_startup_grace_period,
@@ -173,14 +173,14 @@ struct HorizontalPodAutoscaling {
 }
 
 impl HorizontalPodAutoscaling {
-    fn settings(&self) -> Result<crate::horizontal_pod_autoscaler::Settings> {
+    fn settings(&self) -> Result<crate::workloads::horizontal_pod_autoscaler::Settings> {
         anyhow::ensure!(
             self.concurrent_horizontal_pod_autoscaler_syncs > 0,
             "--concurrent-horizontal-pod-autoscaler-syncs must be greater than 0"
         );
 
         let span = |flag: &'static str, time: Duration| time.try_into().context(flag);
-        Ok(crate::horizontal_pod_autoscaler::Settings {
+        Ok(crate::workloads::horizontal_pod_autoscaler::Settings {
             period: self.horizontal_pod_autoscaler_sync_period,
             downscale_stabilization: span(
                 "--horizontal-pod-autoscaler-downscale-stabilization",

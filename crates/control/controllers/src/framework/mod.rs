@@ -1,0 +1,21 @@
+//! What controllers share: informers, queues, expectations and the rules of ownership.
+//!
+//! It knows no controller.
+
+pub(crate) mod selection;
+pub(crate) mod wiring;
+pub(crate) mod tuning;
+pub(crate) mod scale;
+pub(crate) mod resources;
+pub(crate) mod pod_control;
+pub(crate) mod live;
+pub(crate) mod informers;
+pub(crate) mod indices;
+pub(crate) mod go_format;
+pub(crate) mod finalizers;
+pub(crate) mod expectations;
+pub(crate) mod controller_ref;
+pub(crate) mod batching;
+pub(crate) mod api_errors;
+pub mod any_kind;
+

@@ -42,7 +42,7 @@ const ALLOWED: &[(&str, Bound)] = &[
     ("runtime/stream-server/src/headers.rs", Bound::Limit("MAX_BLOCK_BYTES")),
     ("server/apiserver/src/egress/webhook.rs", Bound::Limit("MAX_RESPONSE_BYTES")),
     ("server/apiserver/src/proxy/html.rs", Bound::Limit("MAX_PAGE_BYTES")),
-    ("support/api-client/src/packing.rs", Bound::OwnInput),
+    ("support/api-client/src/objects/packing.rs", Bound::OwnInput),
     ("support/host/src/containers/mod.rs", Bound::OwnInput),
     ("tools/console/src/cluster/entry.rs", Bound::OwnInput),
     ("tools/console/src/helm.rs", Bound::Limit(".take(")),

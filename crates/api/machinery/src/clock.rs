@@ -5,7 +5,7 @@
 use jiff::{SignedDuration, Timestamp};
 use tokio::time::Instant;
 
-use crate::go_time::GoTime;
+use crate::go::go_time::GoTime;
 
 /// The source of the current time. Cheap to clone.
 #[derive(Clone, Debug)]

@@ -17,7 +17,7 @@ use small_code::StableSort;
 use crate::field::{Path, go_quote};
 use crate::schema::{Kind, View};
 use crate::status::ApiError;
-use crate::untrusted_json::{self, ReservedKeyError};
+use crate::json::untrusted_json::{self, ReservedKeyError};
 
 /// The size limit of a request body.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;
@@ -148,7 +148,7 @@ pub fn brackets_too_deep(bytes: &[u8]) -> bool {
     let mut at = 0;
     while let Some(byte) = bytes.get(at) {
         match byte {
-            b'"' => at = crate::scan::string_end(bytes, at).unwrap_or(bytes.len()) - 1,
+            b'"' => at = crate::json::scan::string_end(bytes, at).unwrap_or(bytes.len()) - 1,
             b'[' | b'{' if depth == MAX_DEPTH => return true,
             b'[' | b'{' => depth += 1,
             b']' | b'}' => depth = depth.saturating_sub(1),

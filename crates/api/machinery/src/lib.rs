@@ -3,47 +3,36 @@
 //! Nothing here knows a kind, does I/O, reads a clock or blocks. Objects are `serde_json::Value` with a [`schema`];
 //! `api-catalog` describes each kind in a [`resource::Resource`].
 
+mod text;
+mod go;
+mod json;
 pub mod apply;
 pub mod clock;
 pub mod correlate;
-pub mod cron;
 pub mod decode;
-pub mod duration;
 pub mod empty_fields;
-pub mod encode;
 pub mod entropy;
 pub mod field;
-pub mod go_regexp;
-pub mod go_text;
-pub mod go_time;
 pub mod last_known;
-pub mod literal_json;
 pub mod meta;
 pub mod names;
 pub mod negotiate;
 pub mod normalize;
 pub mod openapi;
-pub mod outline;
-pub mod partial;
 pub mod patch;
 pub mod quantity;
 pub mod range;
 pub mod release;
-pub mod reprint;
 pub mod resource;
-pub mod scan;
 pub mod schema;
 pub mod selector;
-pub mod shell;
 pub mod status;
 pub mod structural;
 pub mod table;
-pub mod terminal;
 pub mod timestamp;
 pub mod tunnel;
 pub mod unmarshal;
 pub mod unreadable;
-pub mod untrusted_json;
 pub mod value_ext;
 mod zero_value;
 
@@ -52,3 +41,18 @@ pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
 
 /// Key in the user's `extra` of a CSR that a bootstrap token submitted from the API server's own machine.
 pub const LOCAL_CONNECTION_EXTRA: &str = "authentication.skiff.dev/local-connection";
+
+pub use text::terminal;
+pub use text::shell;
+pub use go::cron;
+pub use go::duration;
+pub use go::go_time;
+pub use go::go_text;
+pub use go::go_regexp;
+pub use json::reprint;
+pub use json::partial;
+pub use json::outline;
+pub use json::encode;
+pub use json::untrusted_json;
+pub use json::literal_json;
+pub use json::scan;

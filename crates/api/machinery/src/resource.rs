@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::field::Errors;
 use crate::names::{self, NameRule};
-use crate::outline::Section;
+use crate::json::outline::Section;
 use crate::schema::SchemaRef;
 pub use crate::table::{Cell, Column};
 

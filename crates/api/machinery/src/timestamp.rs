@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::clock;
-use crate::go_time::GoTime;
+use crate::go::go_time::GoTime;
 use crate::schema::{Format, View};
 
 /// Go's zero time, which is also what Go clients decode an absent time as.

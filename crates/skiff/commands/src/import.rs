@@ -10,7 +10,8 @@ use settings::command_line::{CommandLine, Origin};
 use why::KubeconfigFlags;
 
 use crate::cli::{Command, Flags, PROGRAMS};
-use crate::{captured_warnings, checks, validation};
+use crate::process::captured_warnings;
+use crate::cli::{checks, validation};
 
 pub async fn run(flags: ImportFlags) -> Result<()> {
     let Some(kubeconfig) = &flags.kubeconfig else { return import::command::copy_files(&flags).await };

@@ -3,61 +3,15 @@
 #[macro_use]
 extern crate printing;
 
+mod tools;
+mod process;
 mod agent;
 mod bench;
-mod captured_warnings;
-mod checks;
 mod cli;
-mod cli_tools;
-mod component_args;
 mod components;
-mod control_plane_vip;
-mod damaged_files;
-mod deleted_node;
-#[cfg(test)]
-mod field_names;
-#[cfg(test)]
-mod flag_reference;
 mod flags;
-mod help;
-mod high_availability;
-mod host_changes;
-mod images;
 mod import;
-mod k3s_volumes;
-mod kubelet_access;
-mod load_balancers;
-mod local_storage;
-mod logging;
-mod migrations;
-mod node_name;
-mod node_process;
-mod node_releases;
-mod node_token;
-mod notifications;
-mod panic_check;
-mod pod_encryption;
-mod policy_enforcement;
-#[cfg(test)]
-mod quoted_commands;
-mod runtime_classes;
-mod saved_pods;
-mod secret_arguments;
 mod server;
-mod server_condition;
-mod server_settings;
-mod service;
-#[cfg(test)]
-mod start_tests;
-mod stored_version;
-mod taken_host_ports;
-mod tasks;
-mod thread_floor;
-mod upgrade;
-mod users;
-mod validation;
-mod volumes;
-mod why;
 mod workers;
 
 use std::pin::Pin;
@@ -80,19 +34,19 @@ pub fn main() -> ExitCode {
         return exit_code;
     }
 
-    let words = match secret_arguments::hide() {
+    let words = match process::secret_arguments::hide() {
         Ok(words) => words,
         Err(error) => {
-            logging::print_error(&error);
+            process::logging::print_error(&error);
             return ExitCode::FAILURE;
         }
     };
 
-    let (line, sources) = validation::stock_command_line(words.into_iter());
+    let (line, sources) = cli::validation::stock_command_line(words.into_iter());
     if matches!(&line.words[..], [_, flag] if flag == "--version")
-        && let Err(error) = installer::upgrade::check_if_offered(validation::parse_kept_service)
+        && let Err(error) = installer::upgrade::check_if_offered(cli::validation::parse_kept_service)
     {
-        logging::print_error(&error);
+        process::logging::print_error(&error);
         return ExitCode::FAILURE;
     }
 
@@ -101,9 +55,9 @@ pub fn main() -> ExitCode {
         snapshot.note_sources(&sources);
     }
     if let Command::Server(server) = &mut flags.command {
-        server.given = server_settings::given_flags(&line.words).unwrap_or_else(|error| error.exit());
+        server.given = cli::server_settings::given_flags(&line.words).unwrap_or_else(|error| error.exit());
     }
-    crate::logging::init(&flags.logging, &line);
+    crate::process::logging::init(&flags.logging, &line);
     host::memory::configure_allocator();
     host::process::nss::disable_plugins();
 
@@ -114,7 +68,7 @@ pub fn main() -> ExitCode {
 
     if let Command::WhatIf(flags) = &flags.command {
         return what_if::command::run(flags, settings::config_file::data_dir).unwrap_or_else(|error| {
-            crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
+            crate::process::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
             ExitCode::from(what_if::command::CANNOT_TELL)
         });
     }
@@ -142,11 +96,11 @@ pub fn main() -> ExitCode {
             ExitCode::from(verdict as u8)
         }
         Err(error) if is_interactive => {
-            crate::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
+            crate::process::logging::print_error(&local_cluster::selection::explain_if_stopped(error));
             ExitCode::from(if has_verdict { 2 } else { 1 })
         }
         Err(error) => {
-            crate::logging::fatal(&sources.locate(error));
+            crate::process::logging::fatal(&sources.locate(error));
             ExitCode::FAILURE
         }
     }
@@ -172,10 +126,10 @@ fn is_daemon(command: &Command) -> bool {
     )
 }
 
-fn prepare_daemon() -> Option<logging::FlushOnDrop> {
+fn prepare_daemon() -> Option<process::logging::FlushOnDrop> {
     // The log's thread and that of `run_off_main_thread` come first.
-    thread_floor::wait_until_available(2 + worker_count_limit());
-    logging::write_in_background()
+    process::thread_floor::wait_until_available(2 + worker_count_limit());
+    process::logging::write_in_background()
         .inspect_err(|error| tracing::warn!(%error, "failed to start the log's thread; a blocked log will stall this process"))
         .ok()
 }
@@ -207,7 +161,7 @@ fn build_runtime(command: &Command) -> std::io::Result<tokio::runtime::Runtime> 
 
     workers::configure(&mut runtime);
     runtime.worker_threads(workers).enable_all();
-    if is_daemon(command) { thread_floor::build_runtime(&mut runtime) } else { runtime.build() }
+    if is_daemon(command) { process::thread_floor::build_runtime(&mut runtime) } else { runtime.build() }
 }
 
 fn run(command: Command) -> Result<()> {
@@ -216,18 +170,18 @@ fn run(command: Command) -> Result<()> {
     }
     // These change namespaces, which must happen before any thread starts.
     if let Command::Cluster(flags) = command {
-        return local_cluster::commands::run(flags, validation::check_node_command);
+        return local_cluster::commands::run(flags, cli::validation::check_node_command);
     }
     if let Command::Bench(flags) = &command {
         bench::isolate(flags)?;
     }
 
     transport::fair::raise_open_file_limit(MIN_OPEN_FILES);
-    let service = service::prepare(&command)?;
+    let service = cli::service::prepare(&command)?;
     host::memory::run_off_main_thread(|| run_in_runtime(command, service)).context("cannot start a thread")?
 }
 
-fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result<()> {
+fn run_in_runtime(command: Command, service: Option<cli::service::Service>) -> Result<()> {
     let runtime = build_runtime(&command).context("cannot start the async runtime")?;
     // Boxed, or `block_on` would hold a copy of all commands for each kind of runtime.
     let work: Pin<Box<dyn Future<Output = Result<()>>>> = Box::pin(async {
@@ -239,11 +193,11 @@ fn run_in_runtime(command: Command, service: Option<service::Service>) -> Result
     });
 
     let outcome = runtime.block_on(async {
-        service::check_start(service.as_ref()).await?;
+        cli::service::check_start(service.as_ref()).await?;
         tokio::select! {
             outcome = work => outcome,
             () = small_code::fatal_panic() => Err(anyhow::anyhow!("exiting because a task has panicked; see above")),
-            never = service::accompany(service) => match never {},
+            never = cli::service::accompany(service) => match never {},
             never = host::memory::release_memory_periodically() => match never {},
         }
     });
@@ -257,22 +211,22 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
     match command {
         Command::Runtime(flags) => cri_server::run(*flags, shutdown).await,
         Command::Images(flags) => {
-            shutdown.run_until_cancelled(images::run(flags)).await.context("interrupted")?
+            shutdown.run_until_cancelled(tools::images::run(flags)).await.context("interrupted")?
         }
-        Command::Server(flags) => host_changes::run(flags, shutdown, server::run).await,
-        Command::Agent(flags) => host_changes::run(flags, shutdown, agent::run).await,
+        Command::Server(flags) => agent::host_changes::run(flags, shutdown, server::run).await,
+        Command::Agent(flags) => agent::host_changes::run(flags, shutdown, agent::run).await,
         Command::Etcd(flags) => managed_etcd::command::run(flags).await,
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
-        Command::Snapshot(flags) => backup::command::run(*flags, server_settings::SERVICE, shutdown).await,
-        Command::Volume(flags) => volumes::run(*flags, shutdown).await,
+        Command::Snapshot(flags) => backup::command::run(*flags, cli::server_settings::SERVICE, shutdown).await,
+        Command::Volume(flags) => tools::volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
             .run_until_cancelled(import::run(flags))
             .await
             .context("interrupted; nothing was written")?,
         Command::Store(flags) => backup::repair::run(flags, shutdown).await,
-        Command::User(flags) => users::run(*flags).await,
-        Command::Notify(flags) => notifications::run(*flags).await,
+        Command::User(flags) => tools::users::run(*flags).await,
+        Command::Notify(flags) => tools::notifications::run(*flags).await,
         Command::Kubeconfig(flags) => join::kubeconfig_command::run(flags).await,
         Command::Token(flags) => join::token_command::run(flags).await,
         Command::Envtest(flags) => envtest::command::run(flags, shutdown).await,
@@ -296,12 +250,12 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Console(flags) => {
             console::command::run(flags, settings::config_file::data_dir, shutdown).await
         }
-        Command::CheckPanics => panic_check::run().await,
-        Command::CheckConfig(flags) => checks::run(flags).await,
-        Command::Install(flags) => validation::install(flags).await,
-        Command::Upgrade(flags) => upgrade::run(*flags, validation::parse_kept_service, shutdown).await,
+        Command::CheckPanics => process::panic_check::run().await,
+        Command::CheckConfig(flags) => cli::checks::run(flags).await,
+        Command::Install(flags) => cli::validation::install(flags).await,
+        Command::Upgrade(flags) => tools::upgrade::run(*flags, cli::validation::parse_kept_service, shutdown).await,
         Command::Service(command) => {
-            installer::service_command::run(command, validation::parse_kept_service, shutdown.cancelled())
+            installer::service_command::run(command, cli::validation::parse_kept_service, shutdown.cancelled())
                 .await
         }
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,

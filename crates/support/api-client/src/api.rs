@@ -23,9 +23,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::path::{Collection, validate};
-use crate::pool::{self, Representation};
-use crate::undecodable::{self, Received};
-use crate::untyped::Untyped;
+use crate::objects::pool::{self, Representation};
+use crate::objects::undecodable::{self, Received};
+use crate::objects::untyped::Untyped;
 
 /// The largest watch event, in bytes: several times the largest object that servers store.
 const MAX_EVENT_BYTES: usize = 16 << 20;

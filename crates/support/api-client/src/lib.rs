@@ -3,9 +3,9 @@
 //!
 //! It knows how to decode kinds (see `api`) but not what they mean, and reaches the cluster only through the API.
 
+mod serving;
+mod objects;
 pub mod api;
-mod cache;
-pub mod clients;
 pub mod connect;
 mod context;
 pub mod controller;
@@ -16,7 +16,6 @@ pub mod errors;
 pub mod events;
 pub mod failover;
 pub mod freshness;
-pub mod health;
 pub mod identity;
 pub mod informer;
 mod key;
@@ -24,26 +23,23 @@ pub mod kubeconfig;
 pub mod lease;
 pub mod metadata_api;
 pub mod options;
-mod packing;
 pub mod path;
-mod pool;
 pub mod problem;
 pub mod rate_limit;
-mod reflector;
 pub mod reload;
-pub mod reviews;
 pub mod selector;
 pub mod service_account;
-pub mod subject;
 mod throttling;
 mod time_slice;
 mod token_file;
 pub mod tunnel;
-mod undecodable;
-mod untyped;
 pub mod version;
 pub mod workqueue;
 
+pub use serving::subject;
+pub use serving::reviews;
+pub use serving::health;
+pub use serving::clients;
 pub use api::Api;
 pub use context::Context;
 pub use key::ObjectKey;

@@ -9,53 +9,17 @@
 extern crate printing;
 
 // Commands.
+mod network;
+mod owner;
 pub mod commands;
-mod create;
-mod dev_tools;
-mod export;
 mod images;
-mod load;
-mod logs;
-mod membership;
-mod options;
-mod power;
-mod readiness;
-mod remove;
 pub mod selection;
-mod update;
 
 // Whose cluster it is, and what that user may do.
 mod context;
-mod delegation;
-mod requirements;
-mod sudo;
-mod user_namespace;
 
-// Nodes.
-mod archives;
-mod environment;
-mod etcd;
-mod init;
-mod node_root;
 mod nodes;
 
-// The switch.
-mod balancer;
-mod egress;
-mod internet;
-mod loopback;
-mod published_ports;
-mod registry;
-mod renewal;
-mod switch;
-mod switch_process;
-mod udp_relay;
 
-// Shared by all.
-mod kubeconfig;
 mod layout;
-mod mappings;
-mod process;
 mod progress;
-mod proxy;
-mod subnet;

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use serde_json::{Map, Value};
 
 use super::set::{FieldSet, PathElement, sort_and_merge};
-use crate::untrusted_json;
+use crate::json::untrusted_json;
 
 /// An invalid `FieldsV1` value, with upstream's message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

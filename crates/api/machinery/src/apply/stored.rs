@@ -6,7 +6,7 @@ use super::managed::{MAX_UPDATERS, ManagedFields, ManagedFieldsEntry, Operation}
 use super::set::FieldSet;
 use super::{Changes, Tracked, WriteAttributes, fields_v1, new_entry, transfer_ownership};
 use crate::clock;
-use crate::scan::{self, Cursor};
+use crate::json::scan::{self, Cursor};
 
 /// The result of [`super::track`] for a live object that has `list` as its `managedFields`, and a request that sends no
 /// other list. `None` in the rare cases that need the decoded list.

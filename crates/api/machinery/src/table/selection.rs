@@ -6,8 +6,8 @@ use std::iter::Peekable;
 use serde_json::map::IterMut;
 use serde_json::{Map, Value};
 
-use crate::literal_json;
-use crate::scan::{self, Cursor};
+use crate::json::literal_json;
+use crate::json::scan::{self, Cursor};
 
 /// Deeper values are left to the parser, which has a limit.
 const MAX_DEPTH: usize = 64;

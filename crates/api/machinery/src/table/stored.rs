@@ -5,8 +5,8 @@ use serde_json::Value;
 
 use super::selection::{FieldSelection, overwrite_object};
 use super::{Cell, Column, IncludeObject, Step, cell, steps_of};
-use crate::encode::PREFIX;
-use crate::scan::Cursor;
+use crate::json::encode::PREFIX;
+use crate::json::scan::Cursor;
 
 const METADATA: &[u8] = br#""metadata""#;
 
@@ -136,7 +136,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::encode;
+    use crate::json::encode;
 
     #[test]
     fn a_row_is_that_of_the_decoded_object_for_any_path() {

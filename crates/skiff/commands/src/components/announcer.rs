@@ -10,8 +10,8 @@ use clap::Args;
 use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 
-use crate::load_balancers;
-use crate::tasks::drain;
+use crate::agent::load_balancers;
+use crate::process::tasks::drain;
 
 /// Flags of `skiff announcer`. The cloud controller manager assigns the addresses, with `--cloud-provider bare-metal`.
 #[derive(Args, Clone, Debug)]

@@ -16,7 +16,7 @@ use instrumentation::Component;
 use scheduler::options::KubeSchedulerFlags;
 use tokio_util::sync::CancellationToken;
 
-use crate::tasks::holder_identity;
+use crate::process::tasks::holder_identity;
 
 /// Runs until shutdown, or until the Lease is lost.
 pub async fn kube_scheduler(flags: KubeSchedulerFlags, shutdown: CancellationToken) -> Result<()> {

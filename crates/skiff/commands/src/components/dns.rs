@@ -8,7 +8,7 @@ use clap::Args;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
-use crate::tasks::drain;
+use crate::process::tasks::drain;
 
 /// Flags of `skiff dns`.
 #[derive(Args, Clone, Debug)]

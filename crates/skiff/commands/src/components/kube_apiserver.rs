@@ -19,8 +19,8 @@ use envtest::components::Components;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::local_storage;
-use crate::why::Explainer;
+use crate::server::local_storage;
+use crate::tools::why::Explainer;
 
 /// Flags of `skiff kube-apiserver`.
 #[derive(Args)]
@@ -75,7 +75,7 @@ async fn serve(
     let ca = config.authentication.client_ca.clone();
     let store_flags = datastore_flags(&flags);
     let datastore = store_flags.open(flags.data_dir.as_deref(), &ca).await?;
-    crate::stored_version::check(&*datastore.store()).await?;
+    crate::server::stored_version::check(&*datastore.store()).await?;
     let store = backup::quota::LimitedStore::new(
         &datastore,
         datastore.api_store(&store_flags, &config, flags.data_dir.is_some()).await?,
@@ -91,7 +91,7 @@ async fn serve(
     let gate = GateConfig { clock, entropy, tokens: tokens.clone(), limits: flags.settings.limits() };
     let gate = gate::gate_with(gate, methods, admission);
     let server = ApiServer::start(config, dependencies, gate).await?;
-    crate::stored_version::record(&*datastore.store()).await;
+    crate::server::stored_version::record(&*datastore.store()).await;
     store
         .enforce(backup::quota::from_environment()?, host::memory::limit(), flags.data_dir.as_deref())
         .await?;

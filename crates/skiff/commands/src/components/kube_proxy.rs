@@ -14,7 +14,7 @@ use kubelet::options::node_name;
 use tokio_util::sync::CancellationToken;
 
 use super::node_network::NodeNetwork;
-use crate::tasks::drain;
+use crate::process::tasks::drain;
 
 /// Runs until shutdown. The rules remain.
 pub async fn run(mut flags: KubeProxyFlags, shutdown: CancellationToken) -> Result<()> {

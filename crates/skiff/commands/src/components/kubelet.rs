@@ -11,8 +11,8 @@ use join::tls_bootstrap::bootstrap;
 use kubelet::options::{KubeletConfiguration, KubeletFlags, node_name};
 use tokio_util::sync::CancellationToken;
 
-use crate::policy_enforcement::standalone_gate;
-use crate::tasks::drain;
+use crate::flags::policy_enforcement::standalone_gate;
+use crate::process::tasks::drain;
 
 /// Runs until shutdown. Containers keep running.
 pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()> {
@@ -22,7 +22,7 @@ pub async fn run(flags: KubeletFlags, shutdown: CancellationToken) -> Result<()>
     };
 
     let mut config = with_external_hooks(flags.to_config(&file, serving)?);
-    config.builtin.program = crate::node_process::program_file()?;
+    config.builtin.program = crate::agent::node_process::program_file()?;
     config.standard_paths = true;
     config.add_on_directories = data_dir::ownership::add_on_directories(&config.data_dir)?;
 

@@ -14,8 +14,8 @@ use pod_network::options::PodNetwork;
 use small_code::SpawnBoxedInSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::policy_enforcement::NetworkPolicyFlags;
-use crate::tasks::{drain, supervise};
+use crate::flags::policy_enforcement::NetworkPolicyFlags;
+use crate::process::tasks::{drain, supervise};
 
 /// Flags of `skiff pod-network`. The kubelet's `--network-plugin-mtu` must fit the backend.
 #[derive(Args, Clone, Debug)]

@@ -91,7 +91,7 @@ impl Resolved {
 
 /// An integer literal of Go: decimal, `0x`, `0b`, `0o`, or octal with a leading zero.
 fn parse_integer(text: &str) -> Option<Resolved> {
-    let value = crate::go_text::parse_integer_literal(text)?;
+    let value = crate::go::go_text::parse_integer_literal(text)?;
     match i64::try_from(value) {
         Ok(value) => Some(Resolved::Int(value)),
         Err(_) if text.starts_with('+') => None,

@@ -15,9 +15,9 @@ use serde_json::{Map, Number, Value};
 use small_code::StableSort;
 
 use crate::field::{Path, go_quote};
+use crate::json::untrusted_json::{self, ReservedKeyError};
 use crate::schema::{Kind, View};
 use crate::status::ApiError;
-use crate::json::untrusted_json::{self, ReservedKeyError};
 
 /// The size limit of a request body.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;

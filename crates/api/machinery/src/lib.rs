@@ -3,9 +3,6 @@
 //! Nothing here knows a kind, does I/O, reads a clock or blocks. Objects are `serde_json::Value` with a [`schema`];
 //! `api-catalog` describes each kind in a [`resource::Resource`].
 
-mod text;
-mod go;
-mod json;
 pub mod apply;
 pub mod clock;
 pub mod correlate;
@@ -13,6 +10,8 @@ pub mod decode;
 pub mod empty_fields;
 pub mod entropy;
 pub mod field;
+mod go;
+mod json;
 pub mod last_known;
 pub mod meta;
 pub mod names;
@@ -29,6 +28,7 @@ pub mod selector;
 pub mod status;
 pub mod structural;
 pub mod table;
+mod text;
 pub mod timestamp;
 pub mod tunnel;
 pub mod unmarshal;
@@ -42,17 +42,17 @@ pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
 /// Key in the user's `extra` of a CSR that a bootstrap token submitted from the API server's own machine.
 pub const LOCAL_CONNECTION_EXTRA: &str = "authentication.skiff.dev/local-connection";
 
-pub use text::terminal;
-pub use text::shell;
 pub use go::cron;
 pub use go::duration;
-pub use go::go_time;
-pub use go::go_text;
 pub use go::go_regexp;
-pub use json::reprint;
-pub use json::partial;
-pub use json::outline;
+pub use go::go_text;
+pub use go::go_time;
 pub use json::encode;
-pub use json::untrusted_json;
 pub use json::literal_json;
+pub use json::outline;
+pub use json::partial;
+pub use json::reprint;
 pub use json::scan;
+pub use json::untrusted_json;
+pub use text::shell;
+pub use text::terminal;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use serde_json::Value;
 
 use crate::field::Errors;
-use crate::names::{self, NameRule};
 use crate::json::outline::Section;
+use crate::names::{self, NameRule};
 use crate::schema::SchemaRef;
 pub use crate::table::{Cell, Column};
 

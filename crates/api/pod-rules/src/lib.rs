@@ -3,13 +3,13 @@
 //!
 //! Nothing here uses the API, a cache or a clock. A rule that only one component needs belongs to that component.
 
-pub mod eviction;
 pub mod affinity;
 pub mod amounts;
 pub mod attachments;
 pub mod declared_features;
 pub mod deleted_volumes;
 pub mod device_taints;
+pub mod eviction;
 pub mod helm;
 pub mod host_ports;
 pub mod labels;

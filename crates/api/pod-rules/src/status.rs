@@ -1,6 +1,7 @@
 //! Readiness, availability and phase, as the pod's status reports them. The status may be stale.
 
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::core::v1::PodCondition;
 
 use crate::view::PodView;

@@ -7,9 +7,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use host::process::unprivileged::{User, give_tree};
 use host::process::{Command, LinuxRunner, Runner as _};
 use host::system::can_switch_user;
-use host::process::unprivileged::{User, give_tree};
 use offload::PathExt;
 use offload::fs::{self, File};
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
 use async_trait::async_trait;
-use host::system::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity};
+use host::system::disk_reserve::DiskReserve;
 use offload::PathExt;
 use offload::fs::File;
 use serde_json::json;

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use host::system::distribution::install_command;
 use host::process::{Command, LinuxRunner, Runner as _};
+use host::system::distribution::install_command;
 use offload::PathExt;
 
 use crate::files::{self, MemberFiles};
@@ -71,7 +71,8 @@ impl Program {
 
     /// Whether an etcd that was started from `running` is outdated. An installed program may be a wrapper, with another path.
     pub fn replaces(&self, running: &Path) -> bool {
-        !running.is_present() || (self.is_own_copy() && !host::mount::bind_mounts::is_same_file(&self.path, running))
+        !running.is_present()
+            || (self.is_own_copy() && !host::mount::bind_mounts::is_same_file(&self.path, running))
     }
 }
 

@@ -39,7 +39,8 @@ fn check_hierarchy(version: u8, controllers: &[String], roots: &[PathBuf]) -> Ve
 }
 
 fn is_read_only(root: &Path) -> bool {
-    host::system::access::check_writable(root).is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
+    host::system::access::check_writable(root)
+        .is_err_and(|error| error.kind() == ErrorKind::ReadOnlyFilesystem)
 }
 
 fn missing_controllers(available: &[String]) -> Vec<Finding> {

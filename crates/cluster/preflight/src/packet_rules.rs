@@ -1,7 +1,7 @@
 //! Tries each kind of nftables rule that a node writes. That depends on the kernel's modules and on the version of nft.
 
-use host::system::distribution::install_command;
 use host::network::nft::{Nft, NftError, NftProgram};
+use host::system::distribution::install_command;
 
 use crate::finding::Finding;
 use crate::setup::{Node, Runtime};

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use host::network::ip_family::IpFamily;
 use host::network::bridge_filter_sysctl;
+use host::network::ip_family::IpFamily;
 use host::system::tunables::sysctl;
 
 use crate::finding::{Finding, or_passed};

@@ -6,8 +6,8 @@ use cri::messages::{
     ImageSpec, LinuxContainerConfig, LinuxContainerResources, LinuxContainerSecurityContext, NamespaceMode,
     ProfileType, RemoveImageRequest, SecurityProfile, StartContainerRequest,
 };
-use managed_runtime::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
 use kubelet::config::self_test_link::PodSettings;
+use managed_runtime::archive::{Content, Image, ImageFile, PAUSE_IMAGE};
 use pod_rules::node_problems::{CONTAINER_PROBLEM, PODS_CANNOT_START};
 use preflight::Runtime;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use host::cgroup::Freezer;
-use kubelet::pod_evidence::Blame;
 use kubelet::config::self_test_link::PodSettings;
+use kubelet::pod_evidence::Blame;
 use preflight::Runtime;
 use small_code::SpawnBoxed;
 use tokio::time::{Instant, timeout};

@@ -248,8 +248,9 @@ pub async fn open_network(node: &TestedNode, pod_sandbox_id: String) -> Result<O
     addresses.extend(status.additional_ips.iter().filter_map(|other| other.ip.parse::<IpAddr>().ok()));
 
     let network = File::open(host_setup::cni_config::namespace_of_sandbox(&details)?)?;
-    let has_address =
-        offload::in_place(|| host::network::links::in_namespace(&network, || host::network::links::can_bind(addresses[0])))?;
+    let has_address = offload::in_place(|| {
+        host::network::links::in_namespace(&network, || host::network::links::can_bind(addresses[0]))
+    })?;
     if !has_address {
         return Ok(None);
     }

@@ -9,8 +9,8 @@ use std::sync::OnceLock;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::range::{Range, check_no_overlap};
 use clap::Args;
-use host::network::ip_family::IpFamily;
 use host::network::NodeRanges;
+use host::network::ip_family::IpFamily;
 
 use crate::address_choice::Candidates;
 use crate::interface::Interface;

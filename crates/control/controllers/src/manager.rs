@@ -3,17 +3,23 @@
 use api_client::Context;
 use api_client::service_account::ServiceAccountClients;
 
+use crate::access::{
+    bootstrap_tokens, certificates, cluster_role_aggregation, legacy_token_cleaner, root_ca, service_account,
+    service_account_token,
+};
+use crate::all_kinds::{garbage_collector, namespace, resource_quota, storage_migration};
 use crate::framework::informers::Informers;
 use crate::framework::resources::Resources;
+use crate::framework::selection;
 use crate::framework::selection::Selection;
 use crate::framework::tuning::Tuning;
-use crate::storage::{attach_detach, ephemeral_volume, local_path, persistent_volume, volume_protection};
-use crate::access::{bootstrap_tokens, certificates, cluster_role_aggregation, legacy_token_cleaner, root_ca, service_account, service_account_token};
-use crate::workloads::{cron_job, daemon_set, deployment, disruption, horizontal_pod_autoscaler, job, replica_set, stateful_set, ttl_after_finished};
-use crate::nodes::{device_taint_eviction, node_ipam, node_lifecycle, pod_gc, resource_claim};
 use crate::network::{endpoint_slice, endpoint_slice_mirroring, endpoints, service_cidr};
-use crate::all_kinds::{garbage_collector, namespace, resource_quota, storage_migration};
-use crate::framework::selection;
+use crate::nodes::{device_taint_eviction, node_ipam, node_lifecycle, pod_gc, resource_claim};
+use crate::storage::{attach_detach, ephemeral_volume, local_path, persistent_volume, volume_protection};
+use crate::workloads::{
+    cron_job, daemon_set, deployment, disruption, horizontal_pod_autoscaler, job, replica_set, stateful_set,
+    ttl_after_finished,
+};
 
 /// The configuration of all controllers.
 #[derive(Clone, Debug, Default)]

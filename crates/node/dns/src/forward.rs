@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use api_machinery::entropy::Entropy;
 use futures::stream::{self, FuturesUnordered, StreamExt as _};
-use host::network::resolv_conf::{DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub};
+use host::network::resolv_conf::{
+    DEFAULT_PATH, MAX_NAME_SERVERS, ResolvConf, SYSTEMD_UPSTREAMS, is_systemd_stub,
+};
 use offload::Mutex;
 use small_code::SpawnBoxed;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

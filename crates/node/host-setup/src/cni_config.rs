@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use api_machinery::value_ext::ValueExt;
+use node_files::files;
 use offload::PathExt;
 use serde_json::{Value, json};
-use node_files::files;
 
 /// The pods' bridge.
 pub const BRIDGE: &str = "skiff-pods";

@@ -3,8 +3,7 @@
 //!
 //! It knows no pod, no runtime and no API.
 
-pub mod util_chains;
+pub mod cni_config;
 pub mod host_settings;
 pub mod standard_paths;
-pub mod cni_config;
-
+pub mod util_chains;

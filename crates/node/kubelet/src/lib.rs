@@ -27,17 +27,17 @@
 //!    `images_command`.
 
 mod commands;
-mod pods;
-mod containers;
-mod resources;
-mod shared;
-mod rules;
 pub mod config;
+mod containers;
 mod images;
 mod kubelet;
 mod node;
 pub mod options;
+mod pods;
+mod resources;
+mod rules;
 mod server;
+mod shared;
 mod volumes;
 
 #[cfg(test)]
@@ -45,21 +45,21 @@ mod volumes;
 #[expect(dead_code, reason = "shared with the integration tests, which use the rest")]
 mod fake_api;
 
-pub use commands::node_runtime;
 pub use commands::images as images_command;
-pub use pods::inputs as pod_inputs;
+pub use commands::node_runtime;
+pub use config::Config;
 pub use containers::host_shutdown;
-pub use volumes::sessions as volume_sessions;
-pub use volumes::csi;
-pub use resources::dra;
-pub use resources::devices;
-pub use images::push as image_push;
 pub use images::credentials;
+pub use images::push as image_push;
+pub use pods::inputs as pod_inputs;
+pub use resources::devices;
+pub use resources::dra;
 pub use rules::pod_evidence;
 pub use rules::podspec;
-pub use config::Config;
+pub use volumes::csi;
+pub use volumes::sessions as volume_sessions;
 
 pub use kubelet::{Error, check_host, run, run_with_volume_sessions};
-pub use volumes::pod_pauses::thaw_paused_pods;
 pub use server::ServerError;
 pub use volumes::host_volumes_of_pods;
+pub use volumes::pod_pauses::thaw_paused_pods;

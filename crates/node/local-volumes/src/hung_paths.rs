@@ -16,10 +16,11 @@ const MAX_SEPARATE_PROBES: usize = 16;
 /// `skiff why` recognizes this message.
 #[derive(Debug, thiserror::Error)]
 #[error("the file system of {path:?} is not responding (no result within {TIMEOUT:?})")]
-pub(crate) struct NotResponding {
+pub struct NotResponding {
     path: PathBuf,
 }
 
+/// Probes paths, with at most one thread for each that hangs.
 #[derive(Default)]
 pub struct PathProber {
     /// Each probe holds the lock of its path or its mount point until it returns.

@@ -3,6 +3,5 @@
 //! It knows no container and mounts nothing into a pod; the kubelet's `volumes` does that.
 
 pub mod hung_paths;
-pub mod volume_inventory;
 pub mod local_path;
-
+pub mod volume_inventory;

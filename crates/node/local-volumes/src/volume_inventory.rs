@@ -12,13 +12,13 @@ use std::time::SystemTime;
 
 use host::files::damage;
 use host::mount::known_mounts::is_volatile;
+use node_files::files;
+use node_files::paths::Paths;
 use offload::fs::Metadata;
 use offload::{IoMutex, PathExt};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use small_code::{CollectBTree, StableSort};
-use node_files::files;
-use node_files::paths::Paths;
 
 const VERSION: u32 = 1;
 /// A survey goes level by level, and ends after this many directories, or once it has seen this many entries.
@@ -81,7 +81,14 @@ pub enum Comparison {
     /// It is another directory, and nothing shows that it lacks files.
     Other,
     /// It is a copy with too few entries in this directory.
-    Incomplete { directory: PathBuf, found: usize, expected: usize },
+    Incomplete {
+        /// The directory that lacks entries.
+        directory: PathBuf,
+        /// How many it has.
+        found: usize,
+        /// How many it had.
+        expected: usize,
+    },
 }
 
 impl Identity {
@@ -118,6 +125,7 @@ pub fn is_same_directory(paths: &Paths, volume: &Path) -> io::Result<Option<bool
     Ok(Some(Identity::of(volume)? == Some(inventory.identity)))
 }
 
+/// Compares a volume's directories with their record.
 pub fn compare(paths: &Paths, volume: &Path) -> io::Result<Comparison> {
     let (Some(inventory), Some(identity)) = (read(paths, volume)?, Identity::of(volume)?) else {
         return Ok(Comparison::Unknown);
@@ -194,6 +202,7 @@ pub fn refresh(paths: &Paths, volume: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Removes a volume's record.
 pub fn forget(paths: &Paths, volume: &Path) -> io::Result<()> {
     let _writing = WRITING.lock();
     files::remove_file(&file_of(paths, volume))

@@ -8,11 +8,11 @@ use host::cgroup::Driver;
 use host::containers::installed;
 use host::files::damage::{self, FileError, Format};
 use host::process::Daemon;
+use host_setup::cni_config::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
+use node_files::paths::{builtin_runtime_dir_in, cni_config_dir_in};
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use host_setup::cni_config::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
-use node_files::paths::{builtin_runtime_dir_in, cni_config_dir_in};
 
 use crate::config::RuntimeConfig;
 use crate::daemon::{DaemonError, RuntimeDaemon, environment, socket_path, write_private};
@@ -103,7 +103,7 @@ impl BuiltinRuntime {
         }))
     }
 
-    pub fn cgroup_driver(&self) -> Driver {
+    pub(crate) fn cgroup_driver(&self) -> Driver {
         if self.has_flag("--cgroup-driver", "systemd") { Driver::Systemd } else { Driver::Cgroupfs }
     }
 

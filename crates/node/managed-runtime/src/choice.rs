@@ -8,9 +8,9 @@ use api_machinery::shell::ShellCommand;
 use host::cgroup::Hierarchy;
 use host::files::damage::{self, FileError, Format};
 use host::mount::{LinuxMounts, Mounts as _};
+use node_files::paths::agent_dir_in;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
-use node_files::paths::agent_dir_in;
 
 use super::config::RuntimeConfig;
 use super::lookup::{daemon_of, is_pod_process, runtime_socket};

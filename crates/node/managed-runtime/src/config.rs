@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use host::cgroup::Driver;
-use node_files::paths::{cni_config_dir_in, cni_links_dir_in};
 use host_setup::standard_paths::cni::{CniDirectories, render_wrapper};
+use node_files::paths::{cni_config_dir_in, cni_links_dir_in};
 
 use super::settings::{BuiltinSettings, ManagedSettings, RuntimeKind};
 use crate::containerd::additions::ContainerdAdditions;

@@ -2,17 +2,16 @@
 //!
 //! It knows no pod and no API object. The kubelet uses the runtime through the CRI, like any other.
 
-pub mod settings;
-pub mod process;
-pub mod lookup;
-pub mod config;
-pub mod choice;
 pub mod archive;
-pub mod daemon;
-pub mod containerd;
 pub mod builtin;
-pub mod supervision;
+pub mod choice;
+pub mod config;
+pub mod containerd;
+pub mod daemon;
+pub mod lookup;
+pub mod process;
 mod runtime;
-
+pub mod settings;
+pub mod supervision;
 
 pub use runtime::ManagedRuntime;

@@ -1,17 +1,16 @@
 //! The container runtime that Skiff runs on a node, whichever of the two it is.
 
-
 use std::path::Path;
 
 use host::cgroup::Driver;
-use offload::PathExt;
 use host_setup::cni_config;
+use offload::PathExt;
 
-use crate::config::RuntimeConfig;
-use crate::settings::RuntimeKind;
 use crate::builtin::BuiltinRuntime;
+use crate::config::RuntimeConfig;
 use crate::containerd::{Containerd, Layout};
 use crate::daemon::{DaemonError, RuntimeDaemon};
+use crate::settings::RuntimeKind;
 
 /// A configured runtime, which may not be running.
 #[derive(Debug, Clone)]

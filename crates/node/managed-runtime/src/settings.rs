@@ -25,7 +25,7 @@ impl RuntimeKind {
         }
     }
 
-    pub fn other(self) -> Self {
+    pub(crate) fn other(self) -> Self {
         match self {
             Self::Builtin => Self::Containerd,
             Self::Containerd => Self::Builtin,

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use host::process::LinuxRunner;
+use host_setup::cni_config;
+use node_files::paths::{Paths, cni_config_dir_in};
 use supervisor::{Reports, State, Supervisor};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use transport::retry::Backoff;
-use host_setup::cni_config;
-use node_files::paths::{Paths, cni_config_dir_in};
 
 use super::ManagedRuntime;
 use crate::containerd::Containerd;

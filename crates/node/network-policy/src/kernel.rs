@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use host::network::ip_family::IpFamily;
-use host::network::{FilteredBridges, load_bridge_filter};
 use host::network::nft::conntrack::{self, Flow};
 use host::network::nft::{Nft, NftError, NftProgram};
+use host::network::{FilteredBridges, load_bridge_filter};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
 use small_code::CollectBTree;
 

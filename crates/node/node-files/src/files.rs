@@ -1,4 +1,4 @@
-//! File operations of the kubelet. For most, a missing file is not an error.
+//! File operations of a node. For most, a missing file is not an error.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ pub fn create_dir(path: &Path, mode: u32) -> Result<(), NodeIoError> {
     host::files::create_dir(path, mode).map_err(NodeIoError::during("create", path))
 }
 
+/// Removes a file, if it exists.
 pub fn remove_file(path: &Path) -> io::Result<()> {
     match offload::fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

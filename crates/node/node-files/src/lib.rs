@@ -2,7 +2,6 @@
 //!
 //! It knows no pod and no runtime's format.
 
-pub mod io_error;
 pub mod files;
+pub mod io_error;
 pub mod paths;
-

@@ -1,22 +1,25 @@
-//! The layout of the kubelet's files, and how paths below upstream's kubelet root map to it.
+//! The layout of a node's files, and how paths below upstream's kubelet root map to it.
 
 use std::path::{Path, PathBuf};
 
-use host::mount::known_mounts::KnownMounts;
 use host::mount::Mounts;
+use host::mount::known_mounts::KnownMounts;
 use offload::PathExt;
 use pod_rules::local_path::PRIVATE_DIRECTORY;
 use small_code::StableSort;
 
 use crate::files;
 
+/// The directories that a node's configuration chooses, from which all others follow.
 #[derive(Debug, Clone)]
 pub struct Paths {
     /// The data directory with its symlinks resolved.
     pub data_dir: PathBuf,
+    /// The data directory as it was given.
     pub configured_data_dir: PathBuf,
     /// `podLogsDir`.
     pub pod_logs_dir: Option<PathBuf>,
+    /// The directory of local-path volumes, if it is not the default.
     pub storage_dir: Option<PathBuf>,
 }
 
@@ -27,14 +30,17 @@ impl Paths {
         Self { configured_data_dir: data_dir.clone(), data_dir, pod_logs_dir: None, storage_dir: None }
     }
 
+    /// The node's part of the data directory.
     pub fn agent_dir(&self) -> PathBuf {
         agent_dir_in(&self.data_dir)
     }
 
+    /// Has a directory for each pod.
     pub fn pods_dir(&self) -> PathBuf {
         self.agent_dir().join("pods")
     }
 
+    /// Has a directory for each pod's logs.
     pub fn logs_dir(&self) -> PathBuf {
         self.pod_logs_dir.clone().unwrap_or_else(|| self.own_logs_dir())
     }
@@ -44,6 +50,7 @@ impl Paths {
         self.agent_dir().join("pod-logs")
     }
 
+    /// Has a symlink to each container's log; `None` if the logs are in the data directory.
     pub fn links_dir(&self) -> Option<PathBuf> {
         self.pod_logs_dir.as_deref().map(links_beside)
     }
@@ -112,10 +119,12 @@ impl Paths {
         KnownMounts::new(self.pod_dir(uid).join("known-mounts"))
     }
 
+    /// The record of who may use the images of containerd or an external runtime.
     pub fn pulled_images(&self) -> PathBuf {
         self.agent_dir().join("pulled-images.json")
     }
 
+    /// The archives that the node imports.
     pub fn images_dir(&self) -> PathBuf {
         self.agent_dir().join("images")
     }
@@ -125,6 +134,7 @@ impl Paths {
         self.agent_dir().join("cni/addresses")
     }
 
+    /// A pod's volumes and other files.
     pub fn pod_dir(&self, uid: &str) -> PathBuf {
         self.pods_dir().join(uid)
     }
@@ -135,6 +145,7 @@ impl Paths {
         if own.is_present() { own } else { Path::new(UPSTREAM_ROOT).join("seccomp").join(name) }
     }
 
+    /// Removes the symlinks to container logs that are gone.
     pub fn remove_dead_links(&self) {
         if let Some(links) = self.links_dir()
             && let Err(error) = files::remove_dead_links(&links)
@@ -144,10 +155,12 @@ impl Paths {
     }
 }
 
+/// The node's part of a data directory.
 pub fn agent_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent")
 }
 
+/// The directory of the built-in runtime.
 pub fn builtin_runtime_dir_in(data_dir: &Path) -> PathBuf {
     data_dir.join("agent/runtime")
 }
@@ -174,6 +187,7 @@ pub const POD_LOGS: &str = "/var/log/pods";
 pub const UPSTREAM_ROOT: &str = "/var/lib/kubelet";
 /// The directories below it that CSI and DRA drivers use. Skiff keeps them in the agent directory.
 pub const PLUGIN_DIRS: [&str; 3] = ["plugins", PLUGIN_REGISTRY_DIR, "pods"];
+/// Where plugins put the sockets by which they register.
 pub const PLUGIN_REGISTRY_DIR: &str = "plugins_registry";
 
 /// Maps a driver's path below upstream's root to Skiff's; `None` for other paths.
@@ -194,11 +208,14 @@ pub fn has_upstream_root(data_dir: &Path) -> bool {
     )
 }
 
+/// Whether the data directory is upstream's root itself.
 pub fn is_upstream_root(data_dir: &Path) -> bool {
     host::files::paths::resolve(Path::new(UPSTREAM_ROOT)).is_ok_and(|root| root == data_dir)
 }
 
+/// In the data directory: the sockets of device plugins.
 pub const DEVICE_PLUGINS_DIR: &str = "device-plugins";
+/// In the data directory: the socket of the PodResources API.
 pub const POD_RESOURCES_DIR: &str = "pod-resources";
 
 /// Maps a path in a plugin directory below upstream's root to Skiff's. Other paths are unchanged.

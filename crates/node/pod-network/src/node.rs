@@ -7,11 +7,11 @@ use std::time::Duration;
 use api_client::{Api, Context};
 use host::network::ip_family::IpFamily;
 use host::network::links::{self, LinkError, Monitor};
+use host::network::nft::{NftError, NftProgram};
 use host::network::{
     FilteredBridges, NetworkError, NodeRanges, is_node_prepared, parse_cidrs, prepare_node_with,
     restore_sysctls,
 };
-use host::network::nft::{NftError, NftProgram};
 use host::system::tunables::keep_sysctls;
 use tokio::sync::watch;
 

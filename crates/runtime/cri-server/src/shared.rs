@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
-use host::process::namespaces::on_own_thread;
 use host::process::Identity;
+use host::process::namespaces::on_own_thread;
 use offload::PathExt;
 use offload::fs::File;
 use rustix::fs::{Mode, OFlags, ResolveFlags};

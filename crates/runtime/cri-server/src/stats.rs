@@ -124,7 +124,10 @@ fn measure_sandbox(runtime: &Runtime, sandbox: &Sandbox) -> Result<PodSandboxSta
     let timestamp = runtime.now();
     let read_links = || host::network::link_stats(None);
     let links = if sandbox.record.has_own_network() {
-        host::network::links::in_namespace(&File::open(sandbox.directory.join(NETWORK_NAMESPACE))?, read_links)??
+        host::network::links::in_namespace(
+            &File::open(sandbox.directory.join(NETWORK_NAMESPACE))?,
+            read_links,
+        )??
     } else {
         read_links()?
     };

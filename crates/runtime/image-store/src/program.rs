@@ -36,7 +36,8 @@ impl ImageSources {
         let cannot_write = || format!("cannot write to {}", directory.display());
         host::files::create_dir_if_missing(&directory, 0o700).with_context(cannot_write)?;
         let lock = host::files::lock::open_private(&directory.join("lock")).with_context(cannot_write)?;
-        let _lock = small_code::spawn_blocking(|| host::files::lock::acquire_within(lock, LOCK_TIMEOUT)).await??;
+        let _lock =
+            small_code::spawn_blocking(|| host::files::lock::acquire_within(lock, LOCK_TIMEOUT)).await??;
 
         // A store of its own, because the node's belongs to its runtime. After a failed pull, it lets the next one resume.
         let scratch = directory.join("download");

@@ -189,6 +189,8 @@ impl Pull<'_> {
 }
 
 async fn remove_blobs(paths: Vec<PathBuf>) -> Result<()> {
-    spawn_blocking(move || paths.iter().try_for_each(|path| host::files::remove::remove_tree(path).at_path(path)))
-        .await?
+    spawn_blocking(move || {
+        paths.iter().try_for_each(|path| host::files::remove::remove_tree(path).at_path(path))
+    })
+    .await?
 }

@@ -6,8 +6,8 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use host::mount::bind_mounts::{Change, change_mount};
 use host::containers::plan::{Encoding, INIT_FILE, POSTSTOP, Plan};
+use host::mount::bind_mounts::{Change, change_mount};
 use host::process::{Command, Identity};
 use oci_spec::runtime::Spec;
 use rustix::fs::MemfdFlags;

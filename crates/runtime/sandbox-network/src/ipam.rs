@@ -27,8 +27,10 @@ impl Allocations {
     /// Waits for the lock.
     pub fn lock(directory: &Path) -> io::Result<Self> {
         fs::create_dir_all(directory)?;
-        let lock =
-            host::files::lock::acquire_within(host::files::lock::open_private(&directory.join("lock"))?, LOCK_TIMEOUT)?;
+        let lock = host::files::lock::acquire_within(
+            host::files::lock::open_private(&directory.join("lock"))?,
+            LOCK_TIMEOUT,
+        )?;
         Ok(Self { directory: directory.to_owned(), _lock: lock })
     }
 

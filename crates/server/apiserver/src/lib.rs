@@ -13,8 +13,8 @@
 //! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `last_day`, `aggregation`, `non_resource`, called in order by `request`.
 //! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
 
-mod auth;
 mod admission;
+mod auth;
 mod call;
 mod conversion;
 pub mod egress;
@@ -28,39 +28,40 @@ mod server;
 mod storage;
 pub mod types;
 
-pub use server::serve;
-pub use server::bootstrap;
-pub use server::config;
-pub use request::join;
-pub use request::dump;
-pub use request::cluster_upgrade;
-pub use registry::access;
-pub use admission::gate;
-pub use storage::loopback;
-pub use storage::watch;
-pub use storage::catalog;
-pub use storage::keys as storage_keys;
-pub use auth::tls;
-pub use auth::guesses;
-pub use auth::tokens;
 pub use admission::PLUGINS as ADMISSION_PLUGINS;
-pub use proxy::aggregation::ProxyClient;
+pub use admission::gate;
 pub use auth::authn::front_proxy::RequestHeader;
 pub use auth::authn::{ClientCertificate, PeerCertificate};
 pub use auth::authz::rules::lost_permissions;
-pub use request::computed::{Computed, Explain};
-pub use server::config::Config;
-pub use types::error::StartError;
+pub use auth::guesses;
+pub use auth::tls;
+pub use auth::tokens;
 pub use call::foreign::Foreign;
 pub use http_client::exchange;
+pub use proxy::aggregation::ProxyClient;
+pub use registry::access;
+pub use request::cluster_upgrade;
+pub use request::computed::{Computed, Explain};
+pub use request::dump;
+pub use request::join;
+pub use server::bootstrap;
+pub use server::config;
+pub use server::config::Config;
+pub use server::serve;
 pub use server::{ApiServer, Dependencies};
+pub use storage::catalog;
+pub use storage::keys as storage_keys;
+pub use storage::loopback;
+pub use storage::watch;
+pub use types::error::StartError;
 
 /// Decodes the JSON of a static pod as this server decodes a request. An error names the field.
 pub fn normalize_pod(json: &str) -> Result<serde_json::Value, String> {
     let pods = pod_resource();
     let decoded = api_machinery::decode::json(json.as_bytes(), Some(pods.schema.view()))
         .map_err(|error| error.to_string())?;
-    let (pod, _) = call::decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
+    let (pod, _) =
+        call::decode::unmarshal_typed(pods, decoded.value, None).map_err(|error| error.to_string())?;
     Ok(pod)
 }
 

@@ -10,7 +10,9 @@ use std::time::Duration;
 use api_machinery::clock::{Clock, rfc3339};
 use api_machinery::status::ApiError;
 use api_machinery::{meta, partial};
-use apiserver::types::history::{ChangeFilter, CurrentNamespace, Extent, History, HistoryQuery, HistoryScope, ObjectChange, Visibility};
+use apiserver::types::history::{
+    ChangeFilter, CurrentNamespace, Extent, History, HistoryQuery, HistoryScope, ObjectChange, Visibility,
+};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use offload::{IoMutex, Mutex};

@@ -10,8 +10,8 @@ use settings::command_line::{CommandLine, Origin};
 use why::KubeconfigFlags;
 
 use crate::cli::{Command, Flags, PROGRAMS};
-use crate::process::captured_warnings;
 use crate::cli::{checks, validation};
+use crate::process::captured_warnings;
 
 pub async fn run(flags: ImportFlags) -> Result<()> {
     let Some(kubeconfig) = &flags.kubeconfig else { return import::command::copy_files(&flags).await };

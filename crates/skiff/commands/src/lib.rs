@@ -3,15 +3,15 @@
 #[macro_use]
 extern crate printing;
 
-mod tools;
-mod process;
 mod agent;
 mod bench;
 mod cli;
 mod components;
 mod flags;
 mod import;
+mod process;
 mod server;
+mod tools;
 mod workers;
 
 use std::pin::Pin;
@@ -218,7 +218,9 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::Etcd(flags) => managed_etcd::command::run(flags).await,
         Command::Certificate(flags) => rotation::command::certificate(flags).await,
         Command::SecretsEncrypt(flags) => rotation::command::secrets_encrypt(flags).await,
-        Command::Snapshot(flags) => backup::command::run(*flags, cli::server_settings::SERVICE, shutdown).await,
+        Command::Snapshot(flags) => {
+            backup::command::run(*flags, cli::server_settings::SERVICE, shutdown).await
+        }
         Command::Volume(flags) => tools::volumes::run(*flags, shutdown).await,
         Command::Import(flags) => shutdown
             .run_until_cancelled(import::run(flags))
@@ -253,10 +255,16 @@ async fn run_async_command(command: Command, shutdown: CancellationToken) -> Res
         Command::CheckPanics => process::panic_check::run().await,
         Command::CheckConfig(flags) => cli::checks::run(flags).await,
         Command::Install(flags) => cli::validation::install(flags).await,
-        Command::Upgrade(flags) => tools::upgrade::run(*flags, cli::validation::parse_kept_service, shutdown).await,
+        Command::Upgrade(flags) => {
+            tools::upgrade::run(*flags, cli::validation::parse_kept_service, shutdown).await
+        }
         Command::Service(command) => {
-            installer::service_command::run(command, cli::validation::parse_kept_service, shutdown.cancelled())
-                .await
+            installer::service_command::run(
+                command,
+                cli::validation::parse_kept_service,
+                shutdown.cancelled(),
+            )
+            .await
         }
         Command::Stop(flags) => installer::uninstall::stop::run(flags).await,
         Command::Uninstall(flags) => installer::uninstall::run(flags, cli::parse_service).await,

@@ -22,10 +22,10 @@ use pod_rules::partial::PartialPod;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::path::{Collection, validate};
 use crate::objects::pool::{self, Representation};
 use crate::objects::undecodable::{self, Received};
 use crate::objects::untyped::Untyped;
+use crate::path::{Collection, validate};
 
 /// The largest watch event, in bytes: several times the largest object that servers store.
 const MAX_EVENT_BYTES: usize = 16 << 20;

@@ -3,8 +3,6 @@
 //!
 //! It knows how to decode kinds (see `api`) but not what they mean, and reaches the cluster only through the API.
 
-mod serving;
-mod objects;
 pub mod api;
 pub mod connect;
 mod context;
@@ -22,6 +20,7 @@ mod key;
 pub mod kubeconfig;
 pub mod lease;
 pub mod metadata_api;
+mod objects;
 pub mod options;
 pub mod path;
 pub mod problem;
@@ -29,6 +28,7 @@ pub mod rate_limit;
 pub mod reload;
 pub mod selector;
 pub mod service_account;
+mod serving;
 mod throttling;
 mod time_slice;
 mod token_file;
@@ -36,10 +36,10 @@ pub mod tunnel;
 pub mod version;
 pub mod workqueue;
 
-pub use serving::subject;
-pub use serving::reviews;
-pub use serving::health;
-pub use serving::clients;
 pub use api::Api;
 pub use context::Context;
 pub use key::ObjectKey;
+pub use serving::clients;
+pub use serving::health;
+pub use serving::reviews;
+pub use serving::subject;

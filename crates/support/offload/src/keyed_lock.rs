@@ -11,10 +11,12 @@ use tokio::sync::OwnedMutexGuard;
 pub struct KeyedLock<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 impl<K: Ord> KeyedLock<K> {
+    /// How many keys are locked or waited for.
     pub fn keys_in_use(&self) -> usize {
         self.0.lock().values().filter(|lock| lock.strong_count() > 0).count()
     }
 
+    /// Waits for the lock of this key.
     pub async fn lock(&self, key: K) -> OwnedMutexGuard<()> {
         let lock = {
             let mut locks = self.0.lock();

@@ -6,10 +6,10 @@
 //!
 //! `cargo xtask tidy` and clippy reject the standard library's equivalents in the code of the daemons.
 
-pub mod keyed_lock;
 mod file;
 pub mod fs;
 mod hand_off;
+pub mod keyed_lock;
 mod locks;
 pub mod log_queue;
 mod path;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use host::process::Identity;
 use host::cgroup::process_usage::ProcessUsage;
+use host::process::Identity;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use transport::retry::Backoff;

@@ -116,8 +116,8 @@ pub async fn run(arguments: &[String], shutdown: CancellationToken) -> Result<()
 
     if suite.has_abandoned(&data_dir) {
         // The API server is exiting too. It holds the lock until it has closed the store.
-        let locked =
-            File::open(&data_dir).and_then(|directory| host::files::lock::acquire_within(directory, EXIT_TIMEOUT));
+        let locked = File::open(&data_dir)
+            .and_then(|directory| host::files::lock::acquire_within(directory, EXIT_TIMEOUT));
         locked.context("cannot lock --data-dir")?;
         suite::remove(&data_dir)?;
     }

@@ -40,5 +40,6 @@ impl Suite {
 }
 
 pub fn remove(directory: &Path) -> Result<()> {
-    host::files::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
+    host::files::remove::remove_tree(directory)
+        .with_context(|| format!("cannot remove {}", directory.display()))
 }

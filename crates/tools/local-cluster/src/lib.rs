@@ -9,17 +9,16 @@
 extern crate printing;
 
 // Commands.
-mod network;
-mod owner;
 pub mod commands;
 mod images;
+mod network;
+mod owner;
 pub mod selection;
 
 // Whose cluster it is, and what that user may do.
 mod context;
 
 mod nodes;
-
 
 mod layout;
 mod progress;

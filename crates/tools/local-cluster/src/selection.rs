@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Result;
 
 use crate::layout::{self, DEFAULT_NAME, Layout};
-use crate::{context, nodes, progress};
 use crate::network::kubeconfig;
+use crate::{context, nodes, progress};
 
 pub(crate) fn all_clusters(root: &Path) -> Result<Vec<Layout>> {
     Ok(layout::list_clusters(root)?.iter().filter_map(|name| Layout::new(root, name).ok()).collect())

@@ -11,14 +11,14 @@ use futures::future::LocalBoxFuture;
 use kube::Client;
 use serde_json::{Value, json};
 
-use crate::general::certificate::{self, Notice};
 use crate::explanation::Explanation;
+use crate::explanation::tree::{brief_note, print_list};
+use crate::general::certificate::{self, Notice};
 use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::last_day::Supplement;
-use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, explain_problems_and_notes};
 use crate::query::reach::explain_connection;
+use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, explain_problems_and_notes};
 use crate::snapshot::requests::{self, Error};
-use crate::explanation::tree::{brief_note, print_list};
 use crate::snapshot::unseen::{Unseen, summarize_unseen};
 
 const UNREACHABLE_REMEDY: &str = "Check that the server runs, and read its log: `journalctl -u skiff-server` on its machine, or \

@@ -7,8 +7,8 @@ use serde_json::Value;
 use super::set::FieldSet;
 use super::typed::{applied_field_set, difference};
 use super::{WriteAttributes, check};
-use crate::meta;
 use crate::json::untrusted_json;
+use crate::meta;
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const KUBECTL: &str = "kubectl";

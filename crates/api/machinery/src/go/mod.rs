@@ -2,7 +2,6 @@
 
 pub mod cron;
 pub mod duration;
-pub mod go_time;
-pub mod go_text;
 pub mod go_regexp;
-
+pub mod go_text;
+pub mod go_time;

@@ -10,9 +10,9 @@ use serde_json::{Map, Value};
 
 use crate::decode::{self, MAX_BYTES, MAX_DEPTH};
 use crate::field::go_quote;
+use crate::json::untrusted_json;
 use crate::schema::{Arena, Field, Kind, Node, SchemaRef};
 use crate::status::{ApiError, Cause, Reason};
-use crate::json::untrusted_json;
 
 /// The limit on operations in one patch.
 pub const MAX_OPERATIONS: usize = 10_000;

@@ -145,7 +145,9 @@ impl Destination {
             interfaces: &Vec::from_iter(links.into_iter().map(|link| link.name)),
             has_address: &host::network::links::can_bind,
             // If that cannot be told, the start reports it.
-            is_on_link: &|address| !host::network::links::attached_to(address).is_ok_and(|links| links.is_empty()),
+            is_on_link: &|address| {
+                !host::network::links::attached_to(address).is_ok_and(|links| links.is_empty())
+            },
         };
 
         let mut adapted = adapt(&recovery.carried.flags, &target);

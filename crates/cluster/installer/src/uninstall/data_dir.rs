@@ -31,8 +31,8 @@ pub struct DataDir {
 impl DataDir {
     pub fn resolve(path: &Path) -> Result<Self> {
         let configured: PathBuf = path.components().collect();
-        let resolved =
-            host::files::paths::resolve(&configured).with_context(|| format!("--data-dir {}", path.display()))?;
+        let resolved = host::files::paths::resolve(&configured)
+            .with_context(|| format!("--data-dir {}", path.display()))?;
         Ok(Self { configured, resolved })
     }
 
@@ -189,5 +189,6 @@ fn unmount(mount: &Path) -> Result<()> {
 
 /// Removes a directory tree without crossing a mount point.
 pub fn remove_tree(directory: &Path) -> Result<()> {
-    host::files::remove::remove_tree(directory).with_context(|| format!("cannot remove {}", directory.display()))
+    host::files::remove::remove_tree(directory)
+        .with_context(|| format!("cannot remove {}", directory.display()))
 }

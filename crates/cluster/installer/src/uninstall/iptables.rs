@@ -66,7 +66,9 @@ async fn delete_table_if_empty(family: &str, table: &str) -> Result<()> {
 
     let listing: Value = serde_json::from_slice(&output.stdout).context("cannot parse the output of nft")?;
     if listing["nftables"].array_or_empty().iter().all(has_no_effect) {
-        host::network::nft::delete_table(family, table).await.context("cannot remove an empty nftables table")?;
+        host::network::nft::delete_table(family, table)
+            .await
+            .context("cannot remove an empty nftables table")?;
     }
     Ok(())
 }

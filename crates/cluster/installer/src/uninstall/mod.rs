@@ -18,14 +18,14 @@ use clap::Args;
 use cri::messages::{ListPodSandboxRequest, RemovePodSandboxRequest, StopPodSandboxRequest};
 use host::cgroup::{Driver, Groups, Hierarchy};
 use host::network::links::{self, Change};
-use host::system::logind::LogindPaths;
 use host::network::nft::TableName;
-use ipnet::IpNet;
-use managed_runtime::containerd::Layout;
-use managed_runtime::ManagedRuntime;
-use node_files::paths::{POD_LOGS, links_beside};
-use kubelet::podspec::PodCgroupNames;
+use host::system::logind::LogindPaths;
 use host_setup::standard_paths;
+use ipnet::IpNet;
+use kubelet::podspec::PodCgroupNames;
+use managed_runtime::ManagedRuntime;
+use managed_runtime::containerd::Layout;
+use node_files::paths::{POD_LOGS, links_beside};
 use offload::PathExt;
 use settings::cluster::ClusterSettings;
 use settings::serving::SHARED_KUBECONFIG;
@@ -310,7 +310,9 @@ fn installed_files(root: &Path) -> Vec<PathBuf> {
 /// Removes what a node leaves in directories that it shares with other programs.
 fn remove_shared_files(data_dir: &Path) -> Result<()> {
     let drop_in = LogindPaths::default().config;
-    if offload::fs::read_to_string(&drop_in).is_ok_and(|text| text.starts_with(host::system::logind::CONFIG_HEADER)) {
+    if offload::fs::read_to_string(&drop_in)
+        .is_ok_and(|text| text.starts_with(host::system::logind::CONFIG_HEADER))
+    {
         data_dir::remove_tree(&drop_in)?;
         if let Some(directory) = drop_in.parent() {
             data_dir::remove_if_empty(directory)?;
@@ -353,8 +355,11 @@ fn remove_pod_logs(uid: &str) -> Result<()> {
 /// Removes all pod sandboxes, and with them their networks and mounts, then stops the runtime.
 async fn remove_containers(data_dir: &Path) -> Result<()> {
     let layout = Layout::under(data_dir);
-    host_setup::cni_config::uninstall(&layout.cni_config, Path::new(host_setup::cni_config::STANDARD_CONFIG_DIR))
-        .context("cannot remove the CNI configuration")?;
+    host_setup::cni_config::uninstall(
+        &layout.cni_config,
+        Path::new(host_setup::cni_config::STANDARD_CONFIG_DIR),
+    )
+    .context("cannot remove the CNI configuration")?;
 
     let Some(runtime) = ManagedRuntime::as_last_started(data_dir)? else { return Ok(()) };
     let daemon = runtime.daemon();
@@ -425,7 +430,9 @@ async fn remove_network(pod_cidrs: &[String]) -> Result<()> {
     }
     links::apply(changes).await?;
 
-    for TableName { family, name } in host::network::nft::list_tables().await.context("cannot list nftables tables")? {
+    for TableName { family, name } in
+        host::network::nft::list_tables().await.context("cannot list nftables tables")?
+    {
         if !name.starts_with(PREFIX) {
             continue;
         }

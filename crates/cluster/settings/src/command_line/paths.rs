@@ -6,8 +6,7 @@ use std::path::Path;
 use clap::builder::ValueParser;
 use clap::{Arg, Command, ValueHint};
 
-use super::component_args::{component_of, split_argument};
-use super::names::find_flag;
+use super::names::{component_of, find_flag, split_argument};
 
 /// The endings of etcd's flags that name a file or directory. Those of the other components are known by their types.
 const ETCD_PATH_ENDINGS: [&str; 3] = ["-dir", "-file", "-path"];

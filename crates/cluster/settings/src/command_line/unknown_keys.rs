@@ -4,8 +4,7 @@
 use clap::Command;
 use field_support::spelling;
 
-use super::component_args::component_of;
-use super::names::find_flag;
+use super::names::{component_of, find_flag};
 use super::{ROLES, k3s};
 use crate::packaged::COMPONENTS;
 

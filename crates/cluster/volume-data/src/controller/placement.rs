@@ -9,13 +9,11 @@ use api_client::{Api, ObjectKey};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceClaimTemplate};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, VolumeAttachment};
-use offload::Mutex;
-use pod_rules::local_path::{NODE, has_movable_data};
+use pod_rules::local_path::has_movable_data;
 use pod_rules::partial::PartialPod;
 use pod_rules::resource_claims;
 use pod_rules::status::{is_active, node_name};
-use pod_rules::volume_record::Record;
-use pod_rules::volumes::{annotation, pvcs_of};
+use pod_rules::volumes::pvcs_of;
 use scheduler::cache::SchedulerCache;
 use scheduler::trial::{self, Listed, Misfit, Newcomer};
 

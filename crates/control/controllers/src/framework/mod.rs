@@ -2,20 +2,19 @@
 //!
 //! It knows no controller.
 
-pub(crate) mod selection;
-pub(crate) mod wiring;
-pub(crate) mod tuning;
-pub(crate) mod scale;
-pub(crate) mod resources;
-pub(crate) mod pod_control;
-pub(crate) mod live;
-pub(crate) mod informers;
-pub(crate) mod indices;
-pub(crate) mod go_format;
-pub(crate) mod finalizers;
-pub(crate) mod expectations;
-pub(crate) mod controller_ref;
-pub(crate) mod batching;
-pub(crate) mod api_errors;
 pub mod any_kind;
-
+pub(crate) mod api_errors;
+pub(crate) mod batching;
+pub(crate) mod controller_ref;
+pub(crate) mod expectations;
+pub(crate) mod finalizers;
+pub(crate) mod go_format;
+pub(crate) mod indices;
+pub(crate) mod informers;
+pub(crate) mod live;
+pub(crate) mod pod_control;
+pub(crate) mod resources;
+pub(crate) mod scale;
+pub(crate) mod selection;
+pub(crate) mod tuning;
+pub(crate) mod wiring;

@@ -13,9 +13,9 @@ use pod_rules::status;
 use pod_rules::view::{ContainerRole, PodView};
 use small_code::{CollectBTree, StableSort};
 
+use crate::Informers;
 use crate::framework::indices::ByLabel;
 pub(crate) use crate::framework::indices::service_selector as selector;
-use crate::Informers;
 use crate::framework::{controller_ref, wiring};
 
 /// The label on the endpoints of a headless Service.

@@ -24,9 +24,9 @@ use pod_rules::{device_taints, resource_claims, status};
 use serde_json::json;
 use small_code::{CollectBTree, SpawnBoxed};
 
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
 use crate::framework::finalizers;
+use crate::framework::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 4;
 const EVICTION_IN_PROGRESS: &str = "EvictionInProgress";

@@ -19,8 +19,8 @@ use field_support::flags::Program;
 pub use self::settings::ControllerSettings;
 use crate::access::certificates::signer::Authorities;
 use crate::access::certificates::{API_CLIENT, Authority, KUBELET_CLIENT, KUBELET_SERVING};
-use crate::nodes::node_ipam::Allocations;
 use crate::access::service_account_token::Signer;
+use crate::nodes::node_ipam::Allocations;
 
 /// The name of the component and of its Lease.
 pub const NAME: &str = "kube-controller-manager";

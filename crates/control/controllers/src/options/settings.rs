@@ -8,8 +8,8 @@ use api_machinery::duration::parse_setting;
 use api_machinery::range::Range;
 use clap::{ArgAction, Args, value_parser};
 
-use crate::nodes::node_ipam::{Allocations, DEFAULT_MASK_SIZES, MaskSizes};
 use crate::framework::tuning::Tuning;
+use crate::nodes::node_ipam::{Allocations, DEFAULT_MASK_SIZES, MaskSizes};
 
 /// The controller manager's flags that name neither addresses nor credentials.
 #[derive(Args, Clone, Debug)]

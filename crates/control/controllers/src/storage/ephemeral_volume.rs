@@ -17,8 +17,8 @@ use kube::api::PostParams;
 use pod_rules::partial::PartialPod;
 use pod_rules::{status, volumes};
 
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
+use crate::framework::wiring::{self, Cache, Workers};
 use crate::framework::{api_errors, controller_ref};
 
 const WORKERS: usize = 4;

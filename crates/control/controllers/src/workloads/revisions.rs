@@ -19,11 +19,11 @@ use pod_rules::partial::PartialPod;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
+use crate::Informers;
+use crate::framework::api_errors;
 use crate::framework::controller_ref::{self, AdoptionError};
 use crate::framework::expectations::Expectations;
 use crate::framework::indices::ByOwner;
-use crate::Informers;
-use crate::framework::api_errors;
 use crate::workloads::deployment;
 
 /// The label of pods that names their revision, or its hash.

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, anyhow, ensure};
 use host::mount::bind_mounts::is_same_file;
+use node_files::files;
+use node_files::paths::builtin_runtime_dir_in;
 use offload::IoMutex;
 use offload::PathExt;
 use offload::fs::File;
-use node_files::files;
-use node_files::paths::builtin_runtime_dir_in;
 
 use crate::cni_config::{STANDARD_CONFIG_DIR, STANDARD_PLUGINS_DIR};
 

@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use transport::retry::Backoff;
 use node_files::paths::{UPSTREAM_ROOT, agent_dir_in, has_upstream_root};
+use transport::retry::Backoff;
 
 const NAME: &str = "kubelet";
 const RETRY: Backoff = Backoff::from_millis(1_000, 3_600_000);

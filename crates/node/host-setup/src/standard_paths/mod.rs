@@ -12,10 +12,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
 use host::mount::bind_mounts::{is_mount_point, is_same_file, mirror, remove_mirror};
+use node_files::files;
+use node_files::paths::{
+    DEVICE_PLUGINS_DIR, PLUGIN_DIRS, POD_RESOURCES_DIR, UPSTREAM_ROOT, agent_dir_in, cni_config_dir_in,
+    has_upstream_root, is_upstream_root,
+};
 use offload::PathExt;
 use offload::fs::File;
-use node_files::files;
-use node_files::paths::{DEVICE_PLUGINS_DIR, PLUGIN_DIRS, POD_RESOURCES_DIR, UPSTREAM_ROOT, agent_dir_in, cni_config_dir_in, has_upstream_root, is_upstream_root};
 
 use crate::cni_config::{self, STANDARD_CONFIG_DIR};
 

@@ -6,7 +6,9 @@ use std::net::Ipv4Addr;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
-use host::network::ipvs::{Addresses, Change, Destination, Ipvs, IpvsError, Load, ServiceState, Services, VirtualService};
+use host::network::ipvs::{
+    Addresses, Change, Destination, Ipvs, IpvsError, Load, ServiceState, Services, VirtualService,
+};
 use tokio::sync::mpsc;
 
 /// The table and the recorded requests.

@@ -41,8 +41,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use host::network::ipvs::{Ipvs as _, Kernel};
-use host::network::{self, NodeRanges};
 use host::network::nft::NftProgram;
+use host::network::{self, NodeRanges};
 use kube_proxy::ProxyMode;
 use kube_proxy::conntrack;
 use kube_proxy::iptables::Iptables;

@@ -49,8 +49,12 @@ pub fn at(last: u8) -> SocketAddr {
 
 /// The table holds exactly the plan's rules.
 pub async fn holds(world: &World, plan: &Plan) -> rules::Transaction {
-    let listing =
-        world.nft.list(host::network::ip_family::IpFamily::V4, TABLE).await.unwrap().expect("the table is there");
+    let listing = world
+        .nft
+        .list(host::network::ip_family::IpFamily::V4, TABLE)
+        .await
+        .unwrap()
+        .expect("the table is there");
     rules::difference(parse_listing(&listing).as_ref(), &rules::build(plan, &ranges()))
 }
 

@@ -7,11 +7,11 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use cri::messages::{AuthConfig, Image, ImageSpec, PullImageRequest};
-use offload::PathExt;
-use small_code::StableSort;
 use managed_runtime::archive::PAUSE_IMAGE;
 use managed_runtime::choice::RuntimeChoice;
 use node_files::paths::UPSTREAM_ROOT;
+use offload::PathExt;
+use small_code::StableSort;
 
 use crate::images::archives::{ImageLoader, import_archive};
 use crate::images::image_names::with_tag;

@@ -2,6 +2,5 @@
 //!
 //! It uses the CRI and the data directory, and no running manager.
 
-pub mod node_runtime;
 pub mod images;
-
+pub mod node_runtime;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use cri::messages::ContainerState;
-use small_code::CollectBTree;
 use managed_runtime::archive::PAUSE_IMAGE;
+use small_code::CollectBTree;
 
 use crate::containers::host_shutdown::{GraceLimits, Hold, stop_containers};
 use crate::images::archives::{RECORD_FILE, read_image_names, read_outcome};

@@ -2,13 +2,13 @@
 //!
 //! It also has the hooks by which other components of the agent take part. It knows no flag and no manager.
 
-pub mod self_test_link;
-pub mod network_gate;
 pub mod cpu_manager;
 pub(crate) mod credential_providers;
 mod endpoints;
 pub mod image_gc;
 mod machine;
+pub mod network_gate;
+pub mod self_test_link;
 pub mod shutdown;
 mod timing;
 pub mod topology_manager;
@@ -21,10 +21,10 @@ use std::sync::Arc;
 use api_client::identity::Identity;
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
-use pod_rules::eviction::EvictionSettings;
 use managed_runtime::config::RuntimeConfig;
 use managed_runtime::lookup::runtime_socket;
 use node_files::paths::{Paths, builtin_runtime_dir_in};
+use pod_rules::eviction::EvictionSettings;
 
 use self::cpu_manager::CpuManagerSettings;
 use self::image_gc::ImageSettings;
@@ -37,7 +37,9 @@ pub use self::machine::{Enforcement, Reserved, SwapBehavior};
 pub use self::timing::Timing;
 pub use crate::rules::cpu_set::CpuSet;
 pub use host_setup::host_settings::HostSettings;
-pub use managed_runtime::settings::{BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind};
+pub use managed_runtime::settings::{
+    BuiltinSettings, ManagedSettings, NVIDIA_RUNTIME_LABEL, RuntimeHandler, RuntimeKind,
+};
 
 /// TLS settings of the kubelet's server.
 #[derive(Clone)]

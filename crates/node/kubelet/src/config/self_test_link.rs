@@ -51,7 +51,9 @@ pub struct PodSettings {
 impl PodSettings {
     /// Whether pods get their network from Skiff, and from no further plugin.
     pub fn has_only_own_network(&self) -> bool {
-        self.cni_config_dir.as_deref().is_some_and(|directory| !host_setup::cni_config::is_extended(directory))
+        self.cni_config_dir
+            .as_deref()
+            .is_some_and(|directory| !host_setup::cni_config::is_extended(directory))
     }
 }
 

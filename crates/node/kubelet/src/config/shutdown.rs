@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
-use small_code::StableSort;
 use pod_rules::eviction::InvalidField;
+use small_code::StableSort;
 
 use crate::rules::pod::{CRITICAL_PRIORITY, spec};
 

@@ -13,13 +13,13 @@ use cri::messages::PodSandboxState;
 use host::network::ip_family::IpFamily;
 use host::network::iptables::{Backend, Iptables, TableMonitor};
 use host::process::{Command, LinuxRunner, ProcessError, Runner};
+use host_setup::cni_config::{CNI_VERSION, NAME};
+use node_files::files;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 use transport::retry::Backoff;
-use node_files::files;
-use host_setup::cni_config::{CNI_VERSION, NAME};
 
 use crate::shared::runtime::Runtime;
 

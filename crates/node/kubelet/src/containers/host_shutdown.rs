@@ -11,17 +11,17 @@ use std::time::Duration;
 use cri::messages::{Container, ContainerState};
 use futures::future::{join, join_all};
 use k8s_openapi::api::core::v1::{Container as ContainerSpec, Pod};
+use node_files::paths::agent_dir_in;
 use offload::PathExt;
 use offload::fs::{File, TryLockError};
 use small_code::StableSort;
 use tokio::time::{Instant, timeout_at};
-use node_files::paths::agent_dir_in;
 
+use crate::containers::runtime_manager::{run_hook, stop_with_signal};
 use crate::rules::lifecycle::{RuntimePod, State};
 use crate::rules::pod::{grace_period, spec};
 use crate::rules::podspec::{CRITICAL_ANNOTATION, SIDECAR_ANNOTATION, add_recorded_container, stop_signal};
 use crate::shared::runtime::{CONTAINER_NAME, POD_UID, Runtime};
-use crate::containers::runtime_manager::{run_hook, stop_with_signal};
 
 const LOCK_FILE: &str = "shutdown.lock";
 /// What containerd reports for a container that a reboot has ended.

@@ -11,9 +11,9 @@ use std::time::Duration;
 use api_machinery::clock::Clock;
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use node_files::files;
 use offload::PathExt;
 use offload::fs::File;
-use node_files::files;
 
 use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::WorkerRegistry;

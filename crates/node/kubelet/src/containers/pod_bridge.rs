@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::Result;
 use host::network::links::{Monitor, PodBridge, PodPort};
 use host::system::tunables::SYSCTL_CHECK_INTERVAL;
+use host_setup::cni_config::{self, BRIDGE};
+use node_files::paths::{Paths, cni_config_dir_in};
 use offload::Mutex;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
-use host_setup::cni_config::{self, BRIDGE};
-use node_files::paths::{Paths, cni_config_dir_in};
 
 use crate::containers::port_guard::{PortGuard, on_bridge, open_network_namespace};
 use crate::shared::runtime::Runtime;
@@ -144,8 +144,9 @@ impl BridgeRepairer {
         }
 
         // Another pod network may use the same CIDR.
-        sandboxes
-            .retain(|sandbox| sandbox.ips.iter().any(|ip| cni_config::is_allocated(ip, &self.paths.ipam_dir())));
+        sandboxes.retain(|sandbox| {
+            sandbox.ips.iter().any(|ip| cni_config::is_allocated(ip, &self.paths.ipam_dir()))
+        });
         for sandbox in sandboxes {
             match adopt_port(runtime.as_ref(), bridge, &sandbox.id).await {
                 Ok(PodPort::Present) => {}

@@ -16,9 +16,9 @@ use tokio::sync::Mutex;
 
 use crate::config::Config;
 use crate::config::image_gc::ImageSettings;
-use crate::shared::events::EventRecorder;
 use crate::images::archives::ImportedNames;
 use crate::images::archives::pushed::PushedImages;
+use crate::shared::events::EventRecorder;
 use crate::shared::metrics::IMAGES_COLLECTED;
 use crate::shared::runtime::Runtime;
 

@@ -3,13 +3,13 @@
 //! This part also owns credentials, garbage collection, and the images that arrive as archives. It knows no container and no
 //! volume.
 
-pub(crate) mod image_names;
-pub mod push;
 pub(crate) mod archives;
 pub mod credentials;
 pub(crate) mod gc;
+pub(crate) mod image_names;
 mod pull_records;
 mod pull_secrets;
+pub mod push;
 mod rewritten_pulls;
 
 use std::collections::BTreeMap;
@@ -24,22 +24,22 @@ use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
+use managed_runtime::containerd::additions::Rewrites;
 use offload::Mutex;
+use offload::keyed_lock::KeyedLock;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use managed_runtime::containerd::additions::Rewrites;
-use offload::keyed_lock::KeyedLock;
 
+use self::archives::ArchivedImages;
+use self::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
+use self::image_names::with_tag;
 use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;
-use crate::images::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
-use crate::shared::events::EventRecorder;
-use crate::images::archives::ArchivedImages;
-use crate::images::image_names::with_tag;
 use crate::rules::lifecycle::{Backoff, Waiting, go_duration};
-use crate::shared::object_cache::ObjectCache;
 use crate::rules::pod::{is_saved_copy, uid};
+use crate::shared::events::EventRecorder;
+use crate::shared::object_cache::ObjectCache;
 use crate::shared::runtime::{Progress, Runtime};
 use crate::shared::tokens::TokenManager;
 

@@ -7,8 +7,8 @@ use sha2::{Digest, Sha256};
 
 use super::ImageManager;
 use crate::images::credentials::{Credentials, credentials_in_secret, repository_of};
-use crate::shared::object_cache::Cached;
 use crate::rules::pod::{namespace, spec};
+use crate::shared::object_cache::Cached;
 
 impl ImageManager {
     /// Credentials for an image in the order in which they are tried: the pod's own come first.

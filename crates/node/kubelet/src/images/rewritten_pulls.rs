@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use cri::messages::{Image, PullImageRequest};
 use host::process::{Command, LinuxRunner, Runner as _};
-use transport::retry::Backoff;
 use managed_runtime::containerd::Layout;
 use managed_runtime::containerd::additions::Rewrites;
 use offload::keyed_lock::KeyedLock;
+use transport::retry::Backoff;
 
 use super::ImageManager;
 use crate::config::Config;

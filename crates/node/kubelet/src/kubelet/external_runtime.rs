@@ -9,16 +9,16 @@ use anyhow::anyhow;
 use api_client::events::EventType;
 use cri::messages::StringMap;
 use host::process::{LinuxRunner, Runner as _};
+use host_setup::cni_config;
+use managed_runtime::archive::{PAUSE_IMAGE, pause_image};
+use managed_runtime::containerd::Layout;
 use serde_json::Value;
 use tokio::sync::watch;
 use transport::retry::Backoff;
-use managed_runtime::archive::{PAUSE_IMAGE, pause_image};
-use managed_runtime::containerd::Layout;
-use host_setup::cni_config;
 
 use crate::config::Config;
-use crate::shared::events::EventRecorder;
 use crate::images::archives::{ArchiveImporter, ArchivedImages, ImageLoader, ImportedNames};
+use crate::shared::events::EventRecorder;
 use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::{Signal, WorkerRegistry};
 

@@ -5,9 +5,9 @@
 use std::io;
 use std::path::Path;
 
-use offload::PathExt;
 use node_files::files;
 use node_files::paths::Paths;
+use offload::PathExt;
 
 use crate::volumes::CLAIMS_DIR;
 

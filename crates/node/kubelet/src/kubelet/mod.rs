@@ -1,9 +1,9 @@
 //! The assembly: starts the kubelet's parts in order. The node registers at once; pods wait for the runtime's first
 //! response.
 
-pub(crate) mod migrations;
 pub(crate) mod external_runtime;
 mod managers;
+pub(crate) mod migrations;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,43 +16,43 @@ use futures::future::BoxFuture;
 use host::cgroup::{Groups, Hierarchy};
 use host::mount::LinuxMounts;
 use host::system::Machine;
+use host_setup::{host_settings, standard_paths, util_chains};
 use k8s_openapi::api::core::v1::{Node, Pod};
+use local_volumes::local_path;
+use managed_runtime::daemon::DaemonError;
+use managed_runtime::supervision::RuntimeSupervisor;
+use managed_runtime::{ManagedRuntime, choice};
+use node_files::paths::{POD_RESOURCES_DIR, Paths};
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
-use managed_runtime::supervision::RuntimeSupervisor;
-use managed_runtime::{ManagedRuntime, choice};
-use node_files::paths::{POD_RESOURCES_DIR, Paths};
-use managed_runtime::daemon::DaemonError;
-use host_setup::{host_settings, standard_paths, util_chains};
-use local_volumes::local_path;
 
+use self::external_runtime::ExternalRuntimeManager;
 use crate::config::Config;
-use crate::resources::cpu_manager::CpuManager;
-use crate::node::eviction::{self, Conditions};
-use crate::kubelet::external_runtime::ExternalRuntimeManager;
+use crate::config::self_test_link::PodSettings;
 use crate::containers::host_ports::HostPortRestorer;
+use crate::containers::log_rotation;
+use crate::containers::pleg::{self, PlegOutput, RuntimeHealth};
 use crate::images::archives::{ArchiveImporter, ImageLoader, RECORD_FILE};
 use crate::images::gc::ImageGcManager;
-use crate::rules::lifecycle::NodeFacts;
-use crate::node::{self, NodeStatusManager};
-use crate::rules::node_info::NodeInfo;
-use crate::containers::pleg::{self, PlegOutput, RuntimeHealth};
+use crate::node::eviction::{self, Conditions};
 use crate::node::plugin_watcher::PluginWatcher;
 use crate::node::pod_cidrs::{configured_pod_cidrs, watch_pod_cidrs};
+use crate::node::shutdown;
+use crate::node::stats::Stats;
+use crate::node::{self, NodeStatusManager};
 use crate::pods::workers::{self, NodeConditions, SyncLoop};
+use crate::resources::cpu_manager::CpuManager;
+use crate::resources::topology_manager::load_aligner;
+use crate::resources::{devices, host_limits, pod_resources};
+use crate::rules::lifecycle::NodeFacts;
+use crate::rules::node_info::NodeInfo;
 use crate::rules::podspec::{ClusterFacts, NodeResources};
-use crate::config::self_test_link::PodSettings;
 use crate::server::access::Authorizer;
 use crate::server::{self, BoundServer, ServerError};
-use crate::node::stats::Stats;
-use crate::resources::topology_manager::load_aligner;
-use crate::volumes::sessions::SessionHandler;
 use crate::shared::worker_registry::{Signal, WorkerRegistry};
-use crate::resources::{devices, host_limits, pod_resources};
-use crate::containers::log_rotation;
-use crate::node::shutdown;
+use crate::volumes::sessions::SessionHandler;
 
 pub(crate) use self::managers::Kubelet;
 
@@ -525,7 +525,12 @@ impl Kubelet {
         };
         self.spawn(Arc::new(watcher).run());
 
-        crate::volumes::cloud_disks::start(&self.context, &self.config, self.csi.clone(), self.mounts.clone());
+        crate::volumes::cloud_disks::start(
+            &self.context,
+            &self.config,
+            self.csi.clone(),
+            self.mounts.clone(),
+        );
     }
 
     /// Starts image garbage collection and the eviction manager. Returns the node's pressure conditions.

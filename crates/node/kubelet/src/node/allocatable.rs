@@ -6,8 +6,8 @@ use host::cgroup::{Groups, Hierarchy, Limits};
 use host::system::Machine;
 
 use crate::config::{Config, Reserved};
-use crate::shared::events::EventRecorder;
 use crate::rules::podspec::PodCgroupNames;
+use crate::shared::events::EventRecorder;
 
 /// Sets the limits. If a cgroup already uses more, it records an event and the node runs without them.
 pub(crate) async fn enforce_allocatable(

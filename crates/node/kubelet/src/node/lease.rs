@@ -13,8 +13,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::shared::api::with_request_timeout;
 use crate::node::last_day::Renewal;
+use crate::shared::api::with_request_timeout;
 
 const NAMESPACE: &str = "kube-node-lease";
 const RETRY: Backoff = Backoff::from_millis(200, 5_000);

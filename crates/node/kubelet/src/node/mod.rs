@@ -4,18 +4,18 @@
 //! This part owns all that concerns the node as a whole: also its usage, eviction, shutdown and plugins. It reaches pods only
 //! through the worker registry.
 
-pub(crate) mod pod_cidrs;
-pub(crate) mod plugin_watcher;
-pub(crate) mod shutdown;
-pub(crate) mod last_day;
-pub(crate) mod stats;
-pub(crate) mod eviction;
 mod allocatable;
 mod cloud;
+pub(crate) mod eviction;
+pub(crate) mod last_day;
 mod lease;
 mod metadata;
 mod pid_reserve;
+pub(crate) mod plugin_watcher;
+pub(crate) mod pod_cidrs;
 mod prerequisites;
+pub(crate) mod shutdown;
+pub(crate) mod stats;
 mod status;
 
 use std::collections::BTreeSet;
@@ -38,15 +38,15 @@ use small_code::SpawnBoxed;
 use tokio::sync::watch;
 use transport::retry::Backoff;
 
-use crate::shared::api::{REQUEST_TIMEOUT, TIMED_OUT, with_request_timeout};
+use self::eviction::Conditions;
 use crate::config::Config;
-use crate::volumes::csi;
-use crate::resources::devices::Amounts;
-use crate::shared::events::EventRecorder;
-use crate::node::eviction::Conditions;
-use crate::containers::pleg::RuntimeHealth;
-use crate::shared::runtime::Runtime;
 use crate::config::self_test_link::Verdict;
+use crate::containers::pleg::RuntimeHealth;
+use crate::resources::devices::Amounts;
+use crate::shared::api::{REQUEST_TIMEOUT, TIMED_OUT, with_request_timeout};
+use crate::shared::events::EventRecorder;
+use crate::shared::runtime::Runtime;
+use crate::volumes::csi;
 
 pub(crate) use allocatable::{enforce_allocatable, memory_ceiling, offered_machine};
 pub(crate) use pid_reserve::PidReserve;

@@ -10,19 +10,19 @@ use std::time::SystemTime;
 use api_client::Context;
 use grpc::Connection;
 use host::notify::Watch;
+use node_files::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, resolve_kubelet_path};
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use transport::retry::Backoff;
-use node_files::paths::{PLUGIN_DIRS, PLUGIN_REGISTRY_DIR, Paths, resolve_kubelet_path};
 
-use crate::volumes::csi::messages::{Empty, PluginInfo, RegistrationStatus};
-use crate::volumes::csi::{CsiManager, INFO_TIMEOUT, registration};
 use crate::resources::devices::DeviceManager;
 use crate::resources::devices::messages::DEVICE_PLUGIN;
 use crate::resources::dra::DraManager;
 use crate::resources::dra::messages::DRA_PLUGIN;
 use crate::resources::dra::plugins::Plugin;
+use crate::volumes::csi::messages::{Empty, PluginInfo, RegistrationStatus};
+use crate::volumes::csi::{CsiManager, INFO_TIMEOUT, registration};
 
 const RETRY: Backoff = Backoff::from_millis(250, 10_000);
 
@@ -198,9 +198,9 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::volumes::csi::messages::CSI_PLUGIN;
-    use crate::shared::events::EventRecorder;
     use crate::fake_api::FakeApi;
+    use crate::shared::events::EventRecorder;
+    use crate::volumes::csi::messages::CSI_PLUGIN;
 
     #[tokio::test]
     async fn a_csi_driver_that_exits_during_its_handshake_is_deregistered() {

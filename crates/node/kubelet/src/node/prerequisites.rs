@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use api_machinery::value_ext::ValueExt;
 use cri::messages::{Image, StatusResponse};
-use host::system::access::{NotExecutable, find_program, is_executable};
 use host::cgroup::Hierarchy;
-use serde_json::Value;
+use host::system::access::{NotExecutable, find_program, is_executable};
+use host_setup::cni_config::STANDARD_PLUGINS_DIR;
 use managed_runtime::archive::PAUSE_IMAGE;
 use managed_runtime::containerd::programs::runc_shim;
-use host_setup::cni_config::STANDARD_PLUGINS_DIR;
+use serde_json::Value;
 
 use crate::config::Config;
 
@@ -122,8 +122,8 @@ fn read_only_cgroups() -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use managed_runtime::containerd::programs::RUNC_SHIM;
+    use serde_json::json;
 
     use super::*;
 

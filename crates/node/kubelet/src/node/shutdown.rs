@@ -13,9 +13,9 @@ use tokio::sync::watch;
 use transport::retry::Backoff;
 
 use crate::config::shutdown::ShutdownSettings;
-use crate::shared::events::EventRecorder;
 use crate::rules::lifecycle::REJECTED;
 use crate::rules::pod::{full_name, uid};
+use crate::shared::events::EventRecorder;
 use crate::shared::worker_registry::{Eviction, WorkerRegistry};
 
 const TERMINATED_MESSAGE: &str = "Pod was terminated in response to imminent node shutdown.";

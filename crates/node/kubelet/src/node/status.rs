@@ -14,15 +14,15 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::declared_features;
+use pod_rules::eviction::{Condition, Signal};
 use pod_rules::resources::is_extended;
 use serde_json::{Value, json};
 use small_code::{CollectBTree, StableSort};
-use pod_rules::eviction::{Condition, Signal};
 
 use super::{NodeObservation, cloud};
 use crate::config::Config;
-use crate::rules::podspec::NodeResources;
 use crate::config::self_test_link::Verdict as SelfTest;
+use crate::rules::podspec::NodeResources;
 
 const MAX_IMAGE_NAMES: usize = 5;
 
@@ -430,8 +430,8 @@ mod tests {
 
     use super::*;
     use crate::config::Reserved;
-    use crate::resources::devices::Amount;
     use crate::node::eviction::Conditions;
+    use crate::resources::devices::Amount;
 
     fn facts() -> NodeObservation {
         let condition =

@@ -9,8 +9,8 @@ use anyhow::{Result, anyhow, bail};
 use api_client::options::{ConfigFile, Logging, read_text};
 use host::cgroup::Driver;
 use k8s_openapi::api::core::v1::Taint;
-use serde::Deserialize;
 use node_files::paths::POD_LOGS;
+use serde::Deserialize;
 
 use super::values::{
     Bounded, CgroupName, Interval, override_with, parse_optional_duration, parse_size, parse_socket,

@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::{Result, anyhow, bail};
 use api_machinery::duration::parse_setting;
 use clap::Args;
-use small_code::CollectBTree;
 use pod_rules::eviction::{EvictionFields, EvictionSettings};
+use small_code::CollectBTree;
 
 use super::config_file::KubeletConfiguration;
 use super::values::{parse_duration_field, parse_optional_duration};
@@ -175,8 +175,8 @@ fn split_pair(text: &str, separator: char) -> Result<(String, String)> {
 
 #[cfg(test)]
 mod tests {
-    use pod_rules::eviction::Signal;
     use clap::Parser;
+    use pod_rules::eviction::Signal;
 
     use super::*;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, bail};
 use clap::Args;
 use image_store::program::ImageSources;
-use offload::PathExt;
 use managed_runtime::containerd::additions::ContainerdAdditions;
+use offload::PathExt;
 
 const DEFAULT_REGISTRIES: &str = "/etc/skiff/registries.yaml";
 

@@ -18,7 +18,15 @@ use crate::config::LocalListeners;
 pub static PROGRAM: Program = Program {
     name: "kubelet",
     table: include_str!("flags.txt"),
-    log_targets: &["kubelet", "cri", "component"],
+    log_targets: &[
+        "kubelet",
+        "host_setup",
+        "local_volumes",
+        "managed_runtime",
+        "node_files",
+        "cri",
+        "component",
+    ],
 };
 
 /// The flags that do not concern the node's identity, addresses or credentials.

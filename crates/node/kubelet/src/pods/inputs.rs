@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::shared::object_cache::{ObjectRef, referenced_objects};
 use crate::rules::pod::spec;
+use crate::shared::object_cache::{ObjectRef, referenced_objects};
 use crate::volumes::claim_name;
 
 /// Their names. All but the RuntimeClass are in the pod's namespace.

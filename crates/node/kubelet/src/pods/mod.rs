@@ -7,4 +7,3 @@ pub(crate) mod setup;
 pub(crate) mod static_pods;
 pub(crate) mod status_manager;
 pub(crate) mod workers;
-

@@ -8,18 +8,18 @@ use host::cgroup::Limits;
 use host::mount::Mounts;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
-use offload::PathExt;
+use node_files::files;
 use node_files::io_error::NodeIoError;
 use node_files::paths::{Paths, unmount_and_remove};
-use node_files::files;
+use offload::PathExt;
 
+use crate::config::self_test_link;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::dra::DraManager;
-use crate::shared::log_links::log_directory;
-use crate::rules::pod::uid;
-use crate::volumes::VolumeManager;
-use crate::config::self_test_link;
 use crate::resources::user_namespaces;
+use crate::rules::pod::uid;
+use crate::shared::log_links::log_directory;
+use crate::volumes::VolumeManager;
 
 pub(crate) struct PodSetup {
     pub paths: Paths,

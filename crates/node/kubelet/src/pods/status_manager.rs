@@ -16,10 +16,10 @@ use kube::Client;
 use kube::api::{Patch, PatchParams};
 use serde_json::{Map, Value, json};
 
-use crate::shared::api::{REQUEST_TIMEOUT, RequestError, delete_pod};
-use crate::shared::events::EventRecorder;
 use crate::rules::lifecycle::{REJECTED, SYSCTL_FORBIDDEN};
 use crate::rules::pod::{is_saved_copy, name, namespace, uid};
+use crate::shared::api::{REQUEST_TIMEOUT, RequestError, delete_pod};
+use crate::shared::events::EventRecorder;
 
 /// The delay after the first failed write; it doubles with each further one.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);

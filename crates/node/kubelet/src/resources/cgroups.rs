@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use host::cgroup::{Groups, Limits};
 use k8s_openapi::api::core::v1::Pod;
+use node_files::io_error::NodeIoError;
 use offload::Mutex;
 use tokio::time::Instant;
-use node_files::io_error::NodeIoError;
 
 use crate::resources::cpu_manager::CpuManager;
-use crate::shared::metrics::CGROUP_DURATION;
 use crate::rules::pod::{spec, uid};
 use crate::rules::podspec::{PodCgroupNames, cpu_shares, qos_class, with_cfs_period};
+use crate::shared::metrics::CGROUP_DURATION;
 
 pub(crate) struct CgroupManager {
     /// `None` in tests, which have no cgroups.

@@ -13,14 +13,14 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use node_files::paths::Paths;
 
 use crate::config::RuntimeKind;
-use crate::shared::events::EventRecorder;
+use crate::resources::user_namespaces;
 use crate::rules::lifecycle::NodeFacts;
 use crate::rules::node_info::NodeInfo;
 use crate::rules::pod::{all_containers, spec, uid};
 use crate::rules::podspec::{app_armor_profile, selinux_options};
+use crate::shared::events::EventRecorder;
 use crate::shared::runtime::Runtime;
 use crate::shared::runtime_class::RuntimeClassManager;
-use crate::resources::user_namespaces;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum IsolationError {

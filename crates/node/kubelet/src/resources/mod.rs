@@ -2,16 +2,15 @@
 //!
 //! It starts no container, and knows no volume.
 
-pub(crate) mod host_limits;
-pub(crate) mod pod_resources;
-pub(crate) mod user_namespaces;
-pub(crate) mod topology_manager;
-pub(crate) mod numa;
-pub mod dra;
-pub mod devices;
-pub(crate) mod cpu_manager;
-pub(crate) mod cgroups;
-pub(crate) mod allocation;
-pub(crate) mod isolation;
 pub(crate) mod admission;
-
+pub(crate) mod allocation;
+pub(crate) mod cgroups;
+pub(crate) mod cpu_manager;
+pub mod devices;
+pub mod dra;
+pub(crate) mod host_limits;
+pub(crate) mod isolation;
+pub(crate) mod numa;
+pub(crate) mod pod_resources;
+pub(crate) mod topology_manager;
+pub(crate) mod user_namespaces;

@@ -8,10 +8,10 @@ use grpc::{Service, Status};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::resources::cpu_manager::CpuManager;
-use crate::rules::cpu_set::CpuSet;
 use crate::resources::devices::DeviceManager;
 use crate::resources::devices::messages::*;
 use crate::resources::dra::DraManager;
+use crate::rules::cpu_set::CpuSet;
 use crate::rules::pod::{is_sidecar, name, namespace, spec, uid};
 use crate::shared::worker_registry::WorkerRegistry;
 

@@ -13,9 +13,9 @@ use small_code::CollectBTree;
 use crate::config::Config;
 use crate::config::topology_manager::{DEFAULT_MAX_NODES, MAX_NODES, Policy, Scope, TopologySettings};
 use crate::resources::cpu_manager::{self, CpuManager, exclusive_count};
-use crate::rules::cpu_set::{self, SYSFS_DEVICES};
 use crate::resources::devices::{self, DeviceAdmission, DeviceManager, requested_devices};
 use crate::resources::numa::{AffinityError, Aligner, Demand, NumaSet};
+use crate::rules::cpu_set::{self, SYSFS_DEVICES};
 use crate::rules::pod::{all_containers, uid};
 use crate::rules::podspec::peak_sum;
 
@@ -175,9 +175,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::fake_api::FakeApi;
     use crate::resources::cpu_manager::tests::{load_with_two_numa_nodes, static_config};
     use crate::resources::devices::tests::{RESOURCE, register_plugin};
-    use crate::fake_api::FakeApi;
 
     /// Admits pods whose containers request CPUs and devices, and describes what each pod got.
     ///

@@ -8,11 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use cri::messages::IdMapping;
+use managed_runtime::containerd::Layout;
+use node_files::files;
 use offload::IoMutex;
 use offload::PathExt;
 use serde::{Deserialize, Serialize};
-use managed_runtime::containerd::Layout;
-use node_files::files;
 
 const FILE: &str = "userns.json";
 const FORMAT_VERSION: u32 = 1;

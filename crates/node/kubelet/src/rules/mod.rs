@@ -2,11 +2,10 @@
 //!
 //! They do no I/O, and know neither the configuration nor any manager.
 
-pub(crate) mod pod_ips;
 pub(crate) mod cpu_set;
-pub mod pod_evidence;
-pub(crate) mod node_info;
 pub(crate) mod lifecycle;
-pub mod podspec;
+pub(crate) mod node_info;
 pub(crate) mod pod;
-
+pub mod pod_evidence;
+pub(crate) mod pod_ips;
+pub mod podspec;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::{Pod, PodSecurityContext};
+use node_files::io_error::NodeIoError;
 use offload::Mutex;
 use tokio::time::Instant;
-use node_files::io_error::NodeIoError;
 
 use crate::rules::pod::{all_containers, full_name, is_host_network, namespace, spec, uid};
 use crate::rules::podspec::{pod_limits, qos_class};
@@ -266,6 +266,7 @@ mod tests {
     #[test]
     fn only_errors_that_no_spec_causes_are_blamed_on_the_node() {
         const ENOSPC: i32 = 28;
+        const EIO: i32 = 5;
         const EROFS: i32 = 30;
         const EINVAL: i32 = 22;
         const ENAMETOOLONG: i32 = 36;

@@ -5,10 +5,10 @@ use host::system::Disk;
 use instrumentation::Component;
 
 use super::ServerState;
-use crate::rules::lifecycle::State;
-use crate::shared::metrics::{Kind, Page};
-use crate::rules::pod::spec;
 use crate::node::stats::{Disks, is_external};
+use crate::rules::lifecycle::State;
+use crate::rules::pod::spec;
+use crate::shared::metrics::{Kind, Page};
 
 pub(super) async fn page(server: &ServerState) -> String {
     let mut page = Component::Kubelet.page(&server.version);
@@ -103,8 +103,10 @@ fn write_volume_stats(server: &ServerState, disks: &Disks, page: &mut Page) {
             let found = disks.pods.get(crate::rules::pod::uid(pod));
             for volume in found.iter().flat_map(|found| &found.volumes) {
                 let Some(claim) = &volume.claim else { continue };
-                let labels =
-                    [("namespace", crate::rules::pod::namespace(pod)), ("persistentvolumeclaim", claim.as_str())];
+                let labels = [
+                    ("namespace", crate::rules::pod::namespace(pod)),
+                    ("persistentvolumeclaim", claim.as_str()),
+                ];
                 if reported.insert(labels) {
                     family.add(&labels, value(&volume.disk, volume.used) as f64, None);
                 }

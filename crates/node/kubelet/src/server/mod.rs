@@ -33,6 +33,7 @@ use http_connection::{Body, Handler};
 use hyper::body::{Frame, Incoming};
 use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::Pod;
+use local_volumes::local_path::DeletedVolumes;
 use offload::{Mutex, PathExt};
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
@@ -44,21 +45,20 @@ use transport::reservation::Listener;
 use transport::sever::{Severable, Severer};
 use transport::tls::TlsOptions;
 use trust::ClientChain;
-use local_volumes::local_path::DeletedVolumes;
 
 use self::access::{Authorizer, Permission};
 use self::pages::Page;
 use crate::config::{EnabledEndpoints, ServerTls};
-use crate::node::eviction::EvictionCounts;
-use crate::rules::lifecycle::reported_status;
-use crate::shared::log_reader::{self, LogFile, LogOptions, LogSource};
-use crate::rules::pod::{find_container, is_mirror, is_terminal};
 use crate::containers::probes::ProbeCounts;
-use crate::shared::runtime::Runtime;
 use crate::containers::runtime_manager::UserNamespaceCounts;
+use crate::node::eviction::EvictionCounts;
 use crate::node::stats::Stats;
-use crate::volumes::sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
+use crate::rules::lifecycle::reported_status;
+use crate::rules::pod::{find_container, is_mirror, is_terminal};
+use crate::shared::log_reader::{self, LogFile, LogOptions, LogSource};
+use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::WorkerRegistry;
+use crate::volumes::sessions::{NodeVolumes, SESSION_PATH, SessionHandler};
 
 /// The limit on open connections. An API server opens one for each log that is followed.
 const MAX_CONNECTIONS: usize = 4096;

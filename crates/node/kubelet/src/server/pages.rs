@@ -17,11 +17,11 @@ use tokio_util::io::ReaderStream;
 
 use super::log_query::LogQuery;
 use super::{Body, ErrorResponse, ServerState, kubelet_metrics, text_response};
-use crate::shared::metrics::Page as Metrics;
-use crate::shared::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 use crate::node::stats::StatsError;
 use crate::node::stats::prometheus::resource_metrics;
 use crate::node::stats::summary::summary;
+use crate::shared::metrics::Page as Metrics;
+use crate::shared::runtime::{CONTAINER_NAME, POD_NAME, POD_NAMESPACE, POD_UID};
 
 const NODE_LOGS: &str = "/var/log";
 /// The `syncloop` check fails if the node status was not computed for this long.

@@ -40,7 +40,8 @@ pub(super) async fn list(server: &ServerState, namespace: &str, name: &str) -> R
     let network = File::open(host_setup::cni_config::namespace_of_sandbox(&details)?)?;
 
     let items =
-        tokio::task::spawn_blocking(move || host::network::links::in_namespace(&network, read_tables)).await???;
+        tokio::task::spawn_blocking(move || host::network::links::in_namespace(&network, read_tables))
+            .await???;
     Ok(json!({"kind": "ListeningSockets", "items": items}))
 }
 

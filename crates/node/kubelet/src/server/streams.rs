@@ -33,8 +33,8 @@ use transport::stream::Stream;
 use super::idle::{self, Observed};
 use super::{Body, ErrorResponse, ServerState, text_response};
 use crate::rules::lifecycle::State;
-use crate::shared::log_reader::parse_query;
 use crate::rules::pod::{find_container, full_name, uid};
+use crate::shared::log_reader::parse_query;
 use crate::shared::runtime::{Runtime, StreamRequest};
 
 /// The limit on open streams; further ones are rejected.

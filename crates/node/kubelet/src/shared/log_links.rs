@@ -32,9 +32,9 @@ pub(crate) fn link(directory: &Path, pod: &Pod, container: &str, id: &str, log: 
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use node_files::files::remove_dead_links;
     use node_files::paths::links_beside;
+    use serde_json::json;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use k8s_openapi::api::node::v1::RuntimeClass;
 use kube::Client;
 use offload::Mutex;
 
-use crate::shared::api::{RequestError, with_request_timeout};
 use crate::rules::pod::spec;
+use crate::shared::api::{RequestError, with_request_timeout};
 
 /// How long a known class may delay a container while the API server does not respond.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);

@@ -13,9 +13,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
 use offload::Mutex;
 
+use crate::rules::pod::{name, namespace, spec, uid};
 use crate::shared::api;
 use crate::shared::clock_steps::MIN_STEP;
-use crate::rules::pod::{name, namespace, spec, uid};
 
 const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 /// If this node's clock is ahead, every new token looks expired. That must not become a loop of requests.

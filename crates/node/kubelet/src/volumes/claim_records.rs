@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use host::files::damage;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
+use node_files::files;
+use node_files::paths::{Paths, agent_dir_in};
 use offload::PathExt;
 use pod_rules::volumes::annotation;
 use serde::{Deserialize, Serialize};
-use node_files::files;
-use node_files::paths::{Paths, agent_dir_in};
 
 use super::VolumeManager;
 use crate::rules::pod::uid;

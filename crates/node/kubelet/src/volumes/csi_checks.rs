@@ -8,8 +8,8 @@ use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{VolumeError, VolumeManager, pvc};
-use crate::volumes::csi::{self, CsiVolume};
 use crate::rules::pod::full_name;
+use crate::volumes::csi::{self, CsiVolume};
 
 impl VolumeManager {
     /// Checks a volume that `driver` has published at `target`.

@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::bail;
 use api_machinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
-use offload::PathExt;
 use node_files::io_error::NodeIoError;
+use offload::PathExt;
 
 use super::VolumeManager;
 use crate::rules::podspec::{huge_pages, pod_limits};
@@ -54,8 +54,7 @@ impl VolumeManager {
         };
 
         if self.create_directory(path, medium).map_err(NodeIoError::during("create", path))? {
-            ownership::set_root(pod, path, mode)
-                .map_err(NodeIoError::during("set the owner of", path))?;
+            ownership::set_root(pod, path, mode).map_err(NodeIoError::during("set the owner of", path))?;
         }
         Ok(())
     }

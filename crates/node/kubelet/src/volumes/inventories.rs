@@ -5,12 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use local_volumes::volume_inventory;
+use node_files::files;
+use node_files::paths::Paths;
 use offload::{Mutex, PathExt};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use node_files::paths::Paths;
-use node_files::files;
-use local_volumes::volume_inventory;
 
 use super::claim_records::{CLAIMS_DIR, ClaimRecord};
 

@@ -16,9 +16,9 @@ use pod_rules::local_path::is_local_path;
 use super::claim_records::ClaimRecord;
 use super::pvc::{self, BoundVolume};
 use super::{VolumeError, VolumeManager, nfs};
+use crate::rules::pod::{full_name, uid};
 use crate::volumes::csi;
 use crate::volumes::filesystems::{self, Blank, MountSpec, tool_command};
-use crate::rules::pod::{full_name, uid};
 use crate::volumes::ownership::{ChangePolicy, apply_fs_group, fs_group};
 
 pub(super) fn mount_point(pod_dir: &Path, volume: &str) -> PathBuf {

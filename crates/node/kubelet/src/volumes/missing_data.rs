@@ -13,14 +13,14 @@ use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 use kube::api::{Patch, PatchParams};
+use local_volumes::local_path;
+use local_volumes::volume_inventory::{self, Comparison};
 use offload::PathExt;
 use pod_rules::local_path::{TRACKED_BY, is_local_path};
 use pod_rules::status::has_had_containers;
 use pod_rules::volume_data::{self, ACCEPT_EMPTY, DATA_MISSING, INITIALIZED, Loss};
 use pod_rules::volumes::annotation;
 use serde_json::{Value, json};
-use local_volumes::volume_inventory::{self, Comparison};
-use local_volumes::local_path;
 
 use super::claim_records::ClaimRecord;
 use super::pvc::BoundVolume;
@@ -29,8 +29,8 @@ use super::replaced_directory::{
     recorded_birth,
 };
 use super::{VolumeError, VolumeManager, host_path};
-use crate::shared::api::with_request_timeout;
 use crate::rules::pod::{full_name, uid};
+use crate::shared::api::with_request_timeout;
 use crate::volumes::filesystems;
 
 /// How a volume that may be set up was found.

@@ -4,16 +4,13 @@
 //! This part also owns CSI, and pauses pods for their backups. It starts no container, and leaves the directories of local
 //! volumes to the crate `local-volumes`.
 
-pub(crate) mod pod_pauses;
-pub mod sessions;
-pub(crate) mod ownership;
-pub(crate) mod filesystems;
+mod claim_records;
 pub(crate) mod cloud_disks;
 pub mod csi;
-mod claim_records;
 mod csi_checks;
 mod empty_dir;
 mod env_files;
+pub(crate) mod filesystems;
 mod host_path;
 mod images;
 mod inventories;
@@ -22,9 +19,12 @@ mod missing_data;
 mod mounts;
 mod nested_mounts;
 mod nfs;
+pub(crate) mod ownership;
+pub(crate) mod pod_pauses;
 mod pvc;
 pub(crate) mod replaced_directory;
 mod runtime_socket;
+pub mod sessions;
 mod size_limits;
 mod states;
 mod trust_bundles;
@@ -41,26 +41,25 @@ use anyhow::anyhow;
 use api_client::Context;
 use api_client::events::EventType;
 use host::mount::Mounts;
+use host_setup::standard_paths::cni::CniDirectories;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use node_files::io_error::NodeIoError;
+use node_files::paths::{Paths, clean_path, resolve_kubelet_path};
 use offload::PathExt;
+use offload::keyed_lock::KeyedLock;
 use small_code::CollectBTree;
 use tokio::time::Instant;
-use node_files::io_error::NodeIoError;
-use offload::keyed_lock::KeyedLock;
-use node_files::paths::{Paths, clean_path, resolve_kubelet_path};
-use host_setup::standard_paths::cni::CniDirectories;
 
+use self::csi::CsiManager;
 use self::empty_dir::Medium;
 use self::nested_mounts::NestedMounts;
 use self::payload::Files;
-use crate::volumes::csi::{self, CsiManager};
-use crate::shared::events::EventRecorder;
 use crate::images::ImageManager;
 use crate::rules::node_info::NodeInfo;
 use crate::rules::pod::{uid, used_volumes};
+use crate::shared::events::EventRecorder;
 use crate::shared::runtime::Runtime;
-use crate::volumes::ownership;
 
 pub use claim_records::host_volumes_of_pods;
 pub(crate) use claim_records::{CLAIMS_DIR, pods_with_volume};

@@ -232,7 +232,8 @@ impl VolumeManager {
             return Ok(volume.host_path.is_none() && volume.image.is_none());
         }
         if !path.starts_with(self.paths.pods_dir()) {
-            if local_volumes::local_path::is_in_storage_dir(&self.paths, path) || self.paths.is_node_path_volume(path)
+            if local_volumes::local_path::is_in_storage_dir(&self.paths, path)
+                || self.paths.is_node_path_volume(path)
             {
                 return Ok(true);
             }

@@ -6,8 +6,8 @@ use std::path::Path;
 use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::shared::events::EventRecorder;
 use crate::rules::pod::{all_containers, spec};
+use crate::shared::events::EventRecorder;
 
 pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
     let group = spec(pod).security_context.as_ref()?.fs_group?;

@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::{
 use super::payload::{self, FileAccess, Files, SourceOptions};
 use super::{earliest, trust_bundles};
 use crate::rules::node_info::NodeInfo;
-use crate::shared::object_cache::{Cached, ObjectCache};
 use crate::rules::pod::namespace;
-use crate::shared::pod_certificates::PodCertificateManager;
 use crate::rules::podspec::{ConfigError, Downward};
+use crate::shared::object_cache::{Cached, ObjectCache};
+use crate::shared::pod_certificates::PodCertificateManager;
 use crate::shared::tokens::{TokenManager, TokenSpec};
 
 pub(crate) struct Projector {

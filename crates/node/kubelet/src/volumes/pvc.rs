@@ -13,19 +13,19 @@ use api_client::events::EventType;
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume,
 };
+use local_volumes::local_path;
+use node_files::paths::Paths;
 use offload::PathExt;
 use pod_rules::volume_data::{self, INITIALIZED};
 use pod_rules::volumes;
-use local_volumes::local_path;
-use node_files::paths::Paths;
 
 use super::claim_records::ClaimRecord;
 use super::replaced_directory::{birth_time, recorded_birth};
 use super::{VolumeError, VolumeManager, host_path, nfs, volume_dir};
-use crate::shared::api::with_request_timeout;
-use crate::volumes::csi::{self, PublishError};
 use crate::rules::pod::{all_containers, name, namespace, uid};
 use crate::rules::podspec::ConfigError;
+use crate::shared::api::with_request_timeout;
+use crate::volumes::csi::{self, PublishError};
 
 /// The plugin name of hostPath and local PersistentVolumes in metrics.
 const LOCAL_PLUGIN: &str = "kubernetes.io/local-volume";
@@ -147,7 +147,8 @@ impl VolumeManager {
                 *plugin = Some(plugin_name(self.csi.driver_at(&target).as_deref(), is_nfs));
                 return Ok(());
             }
-            node_files::files::remove_file(&link).map_err(|error| VolumeError::set_up(&volume.name, error))?;
+            node_files::files::remove_file(&link)
+                .map_err(|error| VolumeError::set_up(&volume.name, error))?;
         }
 
         let unprocessed = |reason| VolumeError::Unprocessed { volume: volume.name.clone(), reason };

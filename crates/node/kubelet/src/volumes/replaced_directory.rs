@@ -12,11 +12,11 @@ use std::path::Path;
 use api_machinery::clock::rfc3339;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
+use local_volumes::volume_inventory::Comparison;
 use offload::PathExt;
 use offload::fs::DirEntry;
 use pod_rules::volume_data::{self, INITIALIZED};
 use serde_json::{Value, json};
-use local_volumes::volume_inventory::Comparison;
 
 /// With more directories than this before the first file, a tree counts as one without files.
 const MAX_DIRECTORIES: usize = 100_000;

@@ -6,8 +6,8 @@ use std::path::Path;
 use anyhow::Result;
 use host::mount::project_quota;
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
-use pod_rules::local_path::is_size_enforced;
 use local_volumes::local_path;
+use pod_rules::local_path::is_size_enforced;
 
 use super::VolumeManager;
 use super::claim_records::ClaimRecord;

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use api_client::events::EventType;
 use host::mount::Mounts;
 use k8s_openapi::api::core::v1::{Pod, Volume};
-use offload::PathExt;
 use node_files::paths::UPSTREAM_ROOT;
+use offload::PathExt;
 
 use super::claim_records::ClaimRecord;
 use super::{VolumeManager, local, nfs, pvc, run_blocking};

@@ -4,8 +4,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::symlink;
 
-use host::mount::{LinuxMounts, Mounts};
 use host::files::remove::remove_tree;
+use host::mount::{LinuxMounts, Mounts};
 use serde_json::json;
 
 use crate::machine::{Machine, is_ready, until};

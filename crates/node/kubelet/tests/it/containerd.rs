@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use cri::messages::*;
 use host::process::LinuxRunner;
-use managed_runtime::containerd::Containerd;
 use managed_runtime::ManagedRuntime;
+use managed_runtime::containerd::Containerd;
 use supervisor::{Reports, State, Supervisor};
 use tokio_util::sync::CancellationToken;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use grpc::{Connection, Service};
 use kubelet::config::RuntimeKind;
-use managed_runtime::containerd::additions::ContainerdAdditions;
 use kubelet::csi::messages::PluginInfo;
+use managed_runtime::containerd::additions::ContainerdAdditions;
 use serde_json::{Value, json};
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;

@@ -4,8 +4,8 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use offload::{IoMutex, PathExt};
 use node_files::paths::Paths;
+use offload::{IoMutex, PathExt};
 
 /// The owner of what root creates on a share with `root_squash`.
 const NOBODY: u32 = 65534;

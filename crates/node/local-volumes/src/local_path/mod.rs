@@ -144,6 +144,7 @@ pub fn describe_move(paths: &Paths, path: &Path) -> Option<String> {
     ))
 }
 
+/// Whether `path` is directly in the current storage directory, or in an earlier one.
 pub fn is_in_storage_dir(paths: &Paths, path: &Path) -> bool {
     paths.all_storage_dirs().iter().any(|storage| Some(storage.as_path()) == path.parent())
 }
@@ -232,6 +233,7 @@ pub fn record_directory(paths: &Paths, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Durably creates a volume's directory, and records it for its later removal.
 pub fn create_recorded_directory(paths: &Paths, path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     record_directory(paths, path)?;

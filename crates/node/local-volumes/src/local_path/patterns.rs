@@ -9,10 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::PersistentVolume;
+use node_files::paths::Paths;
 use offload::{IoMutex, PathExt};
 use pod_rules::local_path::{directory_name, is_directory_of};
 use pod_rules::path_pattern::{self, OWNERS_DIRECTORY};
-use node_files::paths::Paths;
 
 use super::directories::{self, all_bases, check_own, create_private, sync_directory};
 

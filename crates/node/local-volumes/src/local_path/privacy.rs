@@ -8,11 +8,11 @@ use std::io;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use node_files::paths::Paths;
 use offload::PathExt;
 use offload::fs::Permissions;
 use pod_rules::local_path::PRIVATE_DIRECTORY;
 use pod_rules::path_pattern::{DELETED_DIRECTORY, OWNERS_DIRECTORY};
-use node_files::paths::Paths;
 
 use super::directories::{all_bases, check_own, create_private, sync_directory};
 

@@ -11,12 +11,12 @@ use api_client::{Api, Context, ObjectKey};
 use host::mount::project_quota;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
+use node_files::paths::Paths;
 use pod_rules::local_path::is_size_enforced;
 use pod_rules::size_enforcement::{self, DirectoryCheck, Enforcement};
 use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
-use node_files::paths::Paths;
 
 use crate::hung_paths::PathProber;
 
@@ -59,14 +59,20 @@ fn explain(paths: &Paths, directory: &Path, error: &dyn std::fmt::Display) -> St
 
 /// Responds to the provisioner's requests in `pod_rules::size_enforcement`.
 pub struct DirectoryChecker {
+    /// The node's client and tasks.
     pub context: Context,
+    /// Watches this Node.
     pub own_node: Informer<Node>,
+    /// Its name.
     pub node_name: String,
+    /// The node's files.
     pub paths: Paths,
+    /// Guards against file systems that hang.
     pub prober: PathProber,
 }
 
 impl DirectoryChecker {
+    /// Runs until it is dropped.
     pub async fn run(self) {
         let (requests_changed, mut changed) = watch::channel(());
         self.own_node.on_change(move |change: Change<'_, Node>| {

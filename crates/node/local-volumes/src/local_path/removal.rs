@@ -14,11 +14,11 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Api, Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume};
 use kube::api::{Patch, PatchParams};
+use node_files::paths::Paths;
 use offload::PathExt;
 use pod_rules::local_path::{self, Removal, removal_key};
 use serde_json::json;
 use small_code::StableSort;
-use node_files::paths::Paths;
 
 use super::DeletedVolumes;
 use super::patterns::PatternPath;
@@ -28,13 +28,21 @@ use crate::hung_paths::PathProber;
 const WORKERS: usize = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
+/// Removes the directories that the provisioner asks this node to remove.
 pub struct Remover {
+    /// The node's client and tasks.
     pub context: Context,
+    /// Watches this Node.
     pub own_node: Informer<Node>,
+    /// Its name.
     pub node_name: String,
+    /// The node's files.
     pub paths: Paths,
+    /// Reports failures.
     pub events: Recorder,
+    /// Guards against file systems that hang.
     pub prober: PathProber,
+    /// Keeps the directories for a while.
     pub deleted: Arc<DeletedVolumes>,
 }
 

@@ -8,8 +8,8 @@ use host::cgroup::Driver;
 use node_files::paths::cni_config_dir_in;
 
 use crate::containerd::additions::quote;
-use crate::settings::ManagedSettings;
 use crate::daemon::{RuntimeDaemon, socket_path};
+use crate::settings::ManagedSettings;
 
 /// The setting that selects the systemd cgroup driver.
 const SYSTEMD: &str = "SystemdCgroup = true";

@@ -19,11 +19,11 @@ use offload::PathExt;
 pub use config::{HostCapabilities, Layout};
 pub(crate) use networks::SandboxNetworks;
 
+use self::additions::ContainerdAdditions;
 use self::ctr::ctr_import;
 use crate::archive::{PAUSE_IMAGE, pause_image};
-use crate::containerd::additions::ContainerdAdditions;
-use crate::settings::ManagedSettings;
 use crate::daemon::{DaemonError, environment, write_private};
+use crate::settings::ManagedSettings;
 
 /// Skiff's own containerd.
 #[derive(Debug, Clone)]

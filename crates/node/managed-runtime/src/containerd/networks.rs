@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use cri::messages::GetContainerRequest;
-use host::network::links::{self, RouteSocket};
 use host::mount::LinuxMounts;
+use host::network::links::{self, RouteSocket};
 use host::process;
+use node_files::files;
 use offload::PathExt;
 use tracing::warn;
-use node_files::files;
 
 use super::Layout;
 use crate::daemon::DaemonError;

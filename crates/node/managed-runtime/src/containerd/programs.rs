@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use host::system::access::{find_program, is_executable};
 use offload::PathExt;
 
+/// The shim that runs runc and runtimes like it.
 pub const RUNC_SHIM: &str = "containerd-shim-runc-v2";
 
 /// The shim that `containerd` starts. It also looks beside its own file.

@@ -7,8 +7,8 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use host::system::disk_reserve::DiskReserve;
 use host::process::{Daemon, Identity, ProcessError};
+use host::system::disk_reserve::DiskReserve;
 use offload::PathExt;
 use tokio::net::UnixStream;
 
@@ -56,7 +56,7 @@ pub enum DaemonError {
 }
 
 impl DaemonError {
-    pub fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn file(path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |cause| Self::File { path: path.to_owned(), cause }
     }
 }

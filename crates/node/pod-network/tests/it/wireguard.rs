@@ -87,7 +87,9 @@ impl Machine {
     }
 
     fn device(&self) -> host::network::wireguard::Device {
-        self.run(async || host::network::wireguard::read("skiff-wg").await.expect("readable").expect("a device"))
+        self.run(async || {
+            host::network::wireguard::read("skiff-wg").await.expect("readable").expect("a device")
+        })
     }
 }
 

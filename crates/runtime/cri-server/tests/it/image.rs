@@ -48,8 +48,8 @@ async fn base_layer(path: &Path, links: &[(&str, &str)]) -> Vec<u8> {
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/syscalls.c");
     let flags = ["-static", "-Wall", "-Wextra", "-Werror", "-o", program.to_str().unwrap(), source];
     host::process::run("cc", &flags).await.unwrap();
-    let busybox =
-        host::system::access::find_program("busybox").expect("busybox-static is installed: run `make setup-tests`");
+    let busybox = host::system::access::find_program("busybox")
+        .expect("busybox-static is installed: run `make setup-tests`");
 
     let mut layer = Builder::new(Vec::new());
     for (directory, mode) in

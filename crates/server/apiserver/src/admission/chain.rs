@@ -11,12 +11,12 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::admission::dns_egress::DnsEgressCheck;
+use crate::admission::webhooks::{self, DynamicAdmission, Mutation};
 use crate::call::AdmissionAttributes;
 use crate::call::decode;
-use crate::admission::dns_egress::DnsEgressCheck;
-use crate::types::metrics::{AdmissionPhase, AdmissionStep};
 use crate::types::Gate;
-use crate::admission::webhooks::{self, DynamicAdmission, Mutation};
+use crate::types::metrics::{AdmissionPhase, AdmissionStep};
 
 /// The built-in admission plugins, followed by policies and webhooks.
 pub struct AdmissionChain {

@@ -18,8 +18,8 @@ use crate::auth::authn::{AUTHENTICATED, Authenticator, account_user};
 use crate::auth::authz::{Authorizer, bootstrap_policy, claim_status, escalation, policy_params};
 use crate::auth::reviews;
 use crate::auth::tokens::Tokens;
-use crate::types::{AdmissionRequest, Decision, Gate, Limits, Lookup, RequestInfo, UserInfo};
 use crate::types::webhook_stand_in::WebhookStandIn;
+use crate::types::{AdmissionRequest, Decision, Gate, Limits, Lookup, RequestInfo, UserInfo};
 
 /// The dependencies of a [`ClusterGate`].
 pub struct GateConfig {

@@ -4,13 +4,10 @@
 //!
 //! This part also owns webhooks and policies, and the chain that calls them all. It commits nothing.
 
-pub mod gate;
-pub(crate) mod dns_egress;
-pub(crate) mod chain;
-pub(crate) mod webhooks;
 mod always_pull_images;
 pub mod authority;
 pub mod certificates;
+pub(crate) mod chain;
 mod claim_resize;
 mod cron_job_time_zone;
 mod default_ingress_class;
@@ -18,8 +15,10 @@ mod default_storage_class;
 mod default_toleration_seconds;
 mod deny_external_ips;
 pub mod devices;
+pub(crate) mod dns_egress;
 mod event_rate_limit;
 mod extended_resource_toleration;
+pub mod gate;
 mod limit_ranger;
 mod namespace_lifecycle;
 mod node_release;
@@ -39,6 +38,7 @@ mod taint_nodes_by_condition;
 mod timer;
 mod token_audience;
 pub mod topology_labels;
+pub(crate) mod webhooks;
 
 use std::fmt::Display;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use super::{forbidden, is_core_resource, list_mut, object_to_create};
-use crate::types::references::{self, CONTAINERS};
 use crate::auth::tokens::POD_TOKEN_SECONDS;
+use crate::types::references::{self, CONTAINERS};
 use crate::types::{AdmissionRequest, Lookup, Operation};
 
 const DEFAULT: &str = "default";

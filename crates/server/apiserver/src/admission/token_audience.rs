@@ -5,8 +5,8 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::types::references;
 use crate::types::Lookup;
+use crate::types::references;
 
 /// In-tree volume sources by field name, and the CSI drivers that they were migrated to.
 const MIGRATED: [(&str, &str); 7] = [

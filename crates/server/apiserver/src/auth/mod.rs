@@ -2,10 +2,9 @@
 //!
 //! It reads objects only through the traits in `types`, and knows no store.
 
-pub(crate) mod reviews;
-pub mod tls;
-pub mod guesses;
 pub(crate) mod authn;
 pub(crate) mod authz;
+pub mod guesses;
+pub(crate) mod reviews;
+pub mod tls;
 pub mod tokens;
-

@@ -15,8 +15,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use small_code::CollectBTree;
 
-use crate::storage::catalog::Catalog;
 use crate::call::decode::{apply_defaults, must_be_object, normalize_and_check, prune_unknown};
+use crate::storage::catalog::Catalog;
 use crate::storage::keys::{self, prefix_of, prefix_splits};
 
 /// The prefix of values that an upstream API server encrypted at rest.

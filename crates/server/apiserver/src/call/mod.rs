@@ -2,9 +2,9 @@
 //!
 //! This part also decodes bodies. It stores nothing.
 
-pub(crate) mod foreign;
-pub(crate) mod decode;
 mod admission;
+pub(crate) mod decode;
+pub(crate) mod foreign;
 mod lens;
 pub mod negotiate;
 pub mod query;

@@ -14,8 +14,8 @@ use super::negotiate::Accept;
 use super::query::Query;
 use crate::storage::crd::Crd;
 use crate::storage::keys;
-use crate::types::{RequestInfo, Sender, UserInfo};
 use crate::storage::watch::Selection;
+use crate::types::{RequestInfo, Sender, UserInfo};
 
 /// Everything about a request but its body.
 #[derive(Clone, Debug)]

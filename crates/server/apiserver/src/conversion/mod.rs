@@ -23,9 +23,9 @@ use tokio::time::Instant;
 
 use self::cache::ConversionCache;
 use crate::call::ResourceCall;
-use crate::storage::crd::{Conversion, Crd, Webhook};
 use crate::egress::{Routes, webhook};
 use crate::storage;
+use crate::storage::crd::{Conversion, Crd, Webhook};
 use crate::storage::watch::{CachedObject, Selection, batch_length};
 
 const REVIEW: &str = "ConversionReview";

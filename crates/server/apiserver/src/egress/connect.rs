@@ -20,9 +20,9 @@ use super::{Mode, Routes};
 use crate::auth::authn::{PeerCertificate, TrustCheck};
 use crate::auth::authz::forbidden;
 use crate::auth::authz::node::node_name_of;
+use crate::storage::watch::{Cache, NextEvents, Selection, Subscription};
 use crate::types::lifecycle::Lifecycle;
 use crate::types::{Body, Lookup, RequestInfo, UserInfo};
-use crate::storage::watch::{Cache, NextEvents, Selection, Subscription};
 
 /// The time from the upgrade response to the node's first HTTP/2 frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -10,8 +10,8 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::Destination;
-use crate::types::references::node_name;
 use crate::types::Lookup;
+use crate::types::references::node_name;
 
 /// The label that links an EndpointSlice to its Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";

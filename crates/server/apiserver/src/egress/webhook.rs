@@ -21,8 +21,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Routes;
 use super::client::{Connection, client_for, client_on};
-use crate::types::endpoint::Endpoint;
 use crate::types::Body;
+use crate::types::endpoint::Endpoint;
 
 /// Large enough for the base64-encoded patch of a large object.
 const MAX_RESPONSE_BYTES: usize = 8 << 20;

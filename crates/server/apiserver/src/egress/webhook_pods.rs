@@ -19,8 +19,8 @@ use super::client::Connection;
 use super::service::{Backing, Replica, Trust, find_replicas, port_name};
 use super::{Destination, Egress as _, Routes, node_has_address, pod_ranges};
 use crate::storage::crd::is_condition_true;
-use crate::types::endpoint::{Endpoint, Target};
 use crate::types::Lookup;
+use crate::types::endpoint::{Endpoint, Target};
 
 /// Enough for one lost SYN. Nodes and leaders give their writes 10 s, in which several webhooks may have to be passed.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

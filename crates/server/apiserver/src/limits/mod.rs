@@ -5,10 +5,10 @@
 //!
 //! This part also limits memory, handshakes and costly work. It knows no resource's contents.
 
-pub(crate) mod unread_body;
 pub(crate) mod handshakes;
-pub(crate) mod turns;
 pub(crate) mod memory;
+pub(crate) mod turns;
+pub(crate) mod unread_body;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

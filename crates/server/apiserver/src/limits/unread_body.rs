@@ -16,8 +16,8 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use tokio::sync::oneshot;
 
-use crate::types::body::PolledFrame;
 use crate::types::RequestBody;
+use crate::types::body::PolledFrame;
 
 /// The largest body that the API accepts.
 const MAX_DISCARDED_BYTES: u64 = 3 << 20;

@@ -20,11 +20,11 @@ use tokio::sync::watch;
 
 pub use self::settings::ApiserverSettings;
 use crate::RequestHeader;
-use crate::server::config::{Authentication, AuthenticationUpdate};
 use crate::admission::gate::Methods;
-use crate::proxy::kubelets::TlsKubelets;
 use crate::auth::tls::Tls;
 use crate::auth::tokens::Tokens;
+use crate::proxy::kubelets::TlsKubelets;
+use crate::server::config::{Authentication, AuthenticationUpdate};
 
 /// The program, and its upstream flags that are not honoured.
 pub static PROGRAM: Program = Program {

@@ -11,11 +11,11 @@ use clap::{ArgAction, Args};
 use transport::tls::TlsOptions;
 
 use crate::ADMISSION_PLUGINS;
-use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
-use crate::server::config::Serving;
 use crate::admission::gate::Methods;
-use crate::limits::Limits;
+use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
 use crate::auth::tokens::{TokenOptions, Tokens};
+use crate::limits::Limits;
+use crate::server::config::Serving;
 
 /// More requests than a server can hold in flight.
 pub(super) const UNLIMITED_REQUESTS: usize = Limits::UNLIMITED;

@@ -15,8 +15,8 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 
 use super::headers::Redirects;
-use crate::types::body::full;
 use crate::types::Body;
+use crate::types::body::full;
 
 /// The largest page that is rewritten, compressed or not, and the largest result.
 const MAX_PAGE_BYTES: usize = 4 << 20;

@@ -15,8 +15,8 @@ use serde_json::Value;
 
 use crate::egress::{Egress, Routes};
 use crate::exchange::Exchanged;
-use crate::types::{Lookup, RequestBody};
 use crate::storage::watch::Cache;
+use crate::types::{Lookup, RequestBody};
 
 const KUBELET_PORT: u64 = 10250;
 

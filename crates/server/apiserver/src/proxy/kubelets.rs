@@ -15,10 +15,10 @@ use rustls::ClientConfig;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 
+use crate::auth::tls::TlsError;
 use crate::egress::{Destination, Egress};
 use crate::exchange::{Exchanged, exchange, handshake};
 use crate::proxy::{KubeletAddress, KubeletError, Kubelets};
-use crate::auth::tls::TlsError;
 use crate::types::RequestBody;
 
 /// Applies to the response headers; the body has no deadline.

@@ -17,11 +17,11 @@ use serde_json::Value;
 use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::admission::authority;
 use crate::auth::authz;
-use crate::types::body::full;
 use crate::call::ResourceCall;
 use crate::registry::{Registry, Reply, last_known};
-use crate::types::Body;
 use crate::storage::watch::CachedObject;
+use crate::types::Body;
+use crate::types::body::full;
 
 /// The limits on reading a kubelet's error response.
 const MAX_ERROR_BYTES: usize = 10 << 10;

@@ -6,10 +6,10 @@
 //! This part also owns the aggregation layer. It does not route requests.
 
 pub(crate) mod aggregation;
-pub mod kubelets;
 pub(crate) mod headers;
 mod html;
 mod kubelet;
+pub mod kubelets;
 mod log;
 pub(crate) mod streams;
 mod target;
@@ -40,15 +40,15 @@ pub use self::kubelet::{KubeletAddress, KubeletError, Kubelets, NoKubelets};
 pub(crate) use self::log::{log, query_of};
 use self::target::Target;
 use crate::admission::chain::AdmissionChain;
-use crate::types::body::{full, with_guard};
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::egress::service::{ServicePort, Trust};
 use crate::egress::{Egress, ServiceError};
 use crate::exchange::{ExchangeError, Exchanged, exchange, start_tls};
-use crate::types::lifecycle::Lifecycle;
 use crate::response::encode::add_warnings;
-use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
 use crate::storage::watch::Cache;
+use crate::types::body::{full, with_guard};
+use crate::types::lifecycle::Lifecycle;
+use crate::types::{Body, Gate, Operation, PeerAddress, Permit, RequestBody};
 
 /// Applies to the response headers; bodies and upgraded connections have no deadline.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(600);

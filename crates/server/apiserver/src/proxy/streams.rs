@@ -11,8 +11,8 @@ use super::target::{BackendRequest, Target};
 use crate::auth::authz;
 use crate::call::ResourceCall;
 use crate::call::query::Query;
-use crate::types::{Gate, Lookup, RequestInfo};
 use crate::storage::watch::Cache;
+use crate::types::{Gate, Lookup, RequestInfo};
 
 /// The options of `exec` and `attach`, each with its name in the kubelet's API.
 const KUBELET_FLAGS: [(&str, &str); 4] =

@@ -14,9 +14,9 @@ use super::kubelet::{KubeletAddress, KubeletClient};
 use crate::call::ResourceCall;
 use crate::egress::Destination;
 use crate::egress::service::pod_addresses;
-use crate::types::references::node_name;
-use crate::types::Lookup;
 use crate::storage::watch::Cache;
+use crate::types::Lookup;
+use crate::types::references::node_name;
 
 /// The backend of a proxied request.
 pub enum Target {

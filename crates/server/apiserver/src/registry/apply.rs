@@ -16,9 +16,9 @@ use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
 use super::update::{self, Update};
+use crate::call::decode::{self, Body, redact};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::call::decode::{self, Body, redact};
 
 /// The media type of an applied object. JSON is YAML.
 pub const MEDIA: &str = "application/apply-patch+yaml";

@@ -19,11 +19,11 @@ use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use super::states::StateReader;
 use crate::admission::topology_labels;
+use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, ResourceCall};
-use crate::call::decode::{self, Body};
-use crate::storage::{self, Committed};
 use crate::storage::watch::CachedObject;
+use crate::storage::{self, Committed};
 
 /// The pod fields that a binding reads.
 const BINDING_FIELDS: [&str; 9] = [

@@ -20,13 +20,16 @@ use crate::auth::authn::{UNAUTHENTICATED, front_proxy};
 use crate::auth::authz::node::NODES_GROUP;
 use crate::auth::authz::rbac;
 use crate::call::{Call, ResourceCall};
-use crate::types::history::{CurrentNamespace, Extent, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess, PeerRequest, THIS_SERVER, Visibility};
-use crate::storage::store_error;
-use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
-use crate::storage::watch::CachedObject;
 use crate::limits;
-use crate::types::server_leases;
 use crate::storage::keys;
+use crate::storage::store_error;
+use crate::storage::watch::CachedObject;
+use crate::types::history::{
+    CurrentNamespace, Extent, History, HistoryPeers, HistoryQuery, HistoryScope, ObjectChange, PastAccess,
+    PeerRequest, THIS_SERVER, Visibility,
+};
+use crate::types::server_leases;
+use crate::types::{ANONYMOUS, Decision, RequestInfo, UserInfo};
 
 /// Resources that change all the time by design.
 const NEVER_RECORDED: [(&str, &str); 2] = [("", "events"), ("coordination.k8s.io", "leases")];

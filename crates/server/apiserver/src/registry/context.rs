@@ -11,17 +11,17 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use super::last_failure::LastFailure;
 use super::sections::KnownSections;
-use crate::registry::access::Access;
 use crate::admission::chain::AdmissionChain;
-use crate::registry::allocation::ServiceAllocator;
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
-use crate::types::history::{History, HistoryPeers};
 use crate::limits::memory::MemoryBudgets;
-use crate::storage::{StorageBackend, store_error};
 use crate::limits::turns::FairTurns;
-use crate::types::Gate;
+use crate::registry::access::Access;
+use crate::registry::allocation::ServiceAllocator;
 use crate::storage::watch::{Cache, CachedObject};
+use crate::storage::{StorageBackend, store_error};
+use crate::types::Gate;
+use crate::types::history::{History, HistoryPeers};
 
 /// Attempts for a write that keeps conflicting with others.
 pub const MAX_ATTEMPTS: usize = 16;

@@ -16,14 +16,14 @@ use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use super::{changes, intake, quota, sections, storable, validate};
+use crate::admission::webhooks::type_check;
+use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::call::decode::{self, Body};
-use crate::storage::{self, Committed};
-use crate::storage::watch::CachedObject;
-use crate::admission::webhooks::type_check;
 use crate::registry::allocation;
 use crate::storage::keys;
+use crate::storage::watch::CachedObject;
+use crate::storage::{self, Committed};
 
 /// Names that are tried for one `generateName`.
 const MAX_NAME_ATTEMPTS: usize = 8;

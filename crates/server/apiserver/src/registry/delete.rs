@@ -19,12 +19,12 @@ use super::delete_options::{DeleteOptions, PropagationPolicy};
 use super::reply::Reply;
 use super::states::StateReader;
 use super::{changes, sections, unreadable};
-use crate::registry::allocation;
-use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::call::decode::Body;
+use crate::call::{AdmissionAttributes, ResourceCall};
+use crate::registry::allocation;
+use crate::storage::watch::CachedObject;
 use crate::storage::{self, Committed};
 use crate::types::Operation;
-use crate::storage::watch::CachedObject;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";

@@ -6,8 +6,8 @@ use api_machinery::status::ApiError;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use crate::call::{ResourceCall, query};
 use crate::call::decode::{self, Body};
+use crate::call::{ResourceCall, query};
 
 /// `DeleteOptions`, from the body or the query.
 #[derive(Clone, Debug, Default)]

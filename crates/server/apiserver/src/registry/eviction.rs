@@ -19,9 +19,9 @@ use super::delete_options::DeleteOptions;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
 use super::update::Update;
+use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::call::decode::{self, Body};
 use crate::types::Lookup;
 
 /// The limit on `status.disruptedPods`: evictions that the disruption controller has not yet seen.

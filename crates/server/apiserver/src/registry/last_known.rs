@@ -3,23 +3,20 @@
 //! A read fails then, as upstream's does. Only an administrator who has asked for it gets the last known state.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use api_machinery::last_known::{HEADER, PATH_PREFIX};
 use api_machinery::status::ApiError;
 use http::header::HOST;
 use http::uri::Authority;
-use offload::Mutex;
 use store::StoreError;
-use tokio::time::Instant;
 
 use super::context::Registry;
 use crate::auth::authz::MASTERS;
-use crate::call::{Call, ResourceCall};
+use crate::call::ResourceCall;
 use crate::limits;
 use crate::storage::store_error;
-use crate::types::{Decision, RequestInfo};
 use crate::storage::watch::CachedObject;
+use crate::types::{Decision, RequestInfo};
 
 /// Whether a read reflects the store's latest state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

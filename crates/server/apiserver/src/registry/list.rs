@@ -20,8 +20,8 @@ use crate::call::query::{ListOptions, ResourceVersionMatch};
 use crate::limits;
 use crate::limits::memory::Tenant;
 use crate::storage::store_error;
-use crate::types::Sender;
 use crate::storage::watch::{CachedObject, ResourceCache, Selection, Start, WatchPlan, batch_length};
+use crate::types::Sender;
 
 /// Items that are read from the store at a time.
 const PAGE_SIZE: usize = 500;

@@ -5,8 +5,8 @@
 //!
 //! It also allocates addresses and ends access. It knows no wire format.
 
-pub(crate) mod allocation;
 pub mod access;
+pub(crate) mod allocation;
 mod apply;
 mod binding;
 mod changes;
@@ -48,8 +48,8 @@ pub use self::delete_options::DeleteOptions;
 pub use self::intake::receive;
 use self::last_known::Freshness;
 pub use self::reply::{Content, Page, Reply};
-use crate::call::{Lens, ResourceCall, query};
 use crate::call::decode::Body;
+use crate::call::{Lens, ResourceCall, query};
 
 pub async fn read(registry: &Registry, call: &ResourceCall) -> Result<Reply, ApiError> {
     last_known::guard_secrets(registry, call).await?;

@@ -12,10 +12,10 @@ use serde_json::Value;
 
 use crate::auth::authz::rbac::{self, SubjectKind};
 use crate::auth::authz::rules::Rule;
-use crate::types::history::{ChangeFilter, ObjectChange, PastAccess};
 use crate::storage::keys;
-use crate::types::{RequestInfo, UserInfo};
 use crate::storage::watch::{Cache, CachedObject, Selection};
+use crate::types::history::{ChangeFilter, ObjectChange, PastAccess};
+use crate::types::{RequestInfo, UserInfo};
 
 /// A set of revisions, as ranges that do not touch: the start of each, and its end, which is excluded.
 #[derive(Clone, Debug, Default)]

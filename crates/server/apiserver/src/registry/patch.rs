@@ -22,9 +22,9 @@ use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
 use super::update::{Edit, Update, reply};
+use crate::call::decode::{self, Body, redact};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::call::decode::{self, Body, redact};
 use crate::limits::memory;
 
 const JSON: &str = "application/json-patch+json";

@@ -13,9 +13,9 @@ use super::create::DesiredObject;
 use super::field_manager::FieldManager;
 use super::reply::Reply;
 use super::update::{Edit, Update, create_instead, name_mismatch_error, reply};
+use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{Lens, ResourceCall};
-use crate::call::decode::{self, Body};
 use crate::types::telemetry;
 
 /// The body of a PUT. It is decoded once it is known which parts of it are as stored.

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::last_known::Freshness;
 use crate::limits::memory::Claim;
-use crate::types::Body;
 use crate::storage::watch::{CachedObject, WatchPlan};
+use crate::types::Body;
 
 /// The result of a verb.
 pub struct Reply {

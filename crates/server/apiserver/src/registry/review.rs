@@ -11,9 +11,9 @@ use super::create;
 use super::field_manager::FieldManager;
 use super::owner_references::{self, Stage};
 use super::reply::Reply;
+use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::call::decode::{self, Body};
 use crate::types::DEFAULT_TOKEN_SECONDS;
 
 pub async fn review(

@@ -7,9 +7,9 @@ use super::delete_options::DeleteOptions;
 use super::reply::Reply;
 use crate::auth::authz;
 use crate::call::ResourceCall;
+use crate::storage::watch::{Cache, CachedObject};
 use crate::storage::{self, Committed, store_error};
 use crate::types::RequestInfo;
-use crate::storage::watch::{Cache, CachedObject};
 
 /// Upstream's verb for a deletion that skips finalizers and admission.
 const UNSAFE_DELETE: &str = "unsafe-delete-ignore-read-errors";

@@ -28,16 +28,16 @@ use super::reply::Reply;
 use super::sections::{self, Known};
 use super::states::StateReader;
 use super::{changes, intake, storable, validate};
+use crate::admission::webhooks::type_check;
+use crate::auth::authz;
+use crate::call::decode;
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::conversion::Converter;
+use crate::registry::allocation;
+use crate::storage::watch::CachedObject;
 use crate::storage::{self, Committed};
 use crate::types::{Operation, RequestInfo};
-use crate::storage::watch::CachedObject;
-use crate::admission::webhooks::type_check;
-use crate::registry::allocation;
-use crate::auth::authz;
-use crate::call::decode;
 
 /// How a request changes the stored object.
 pub trait Edit: Sync {

@@ -17,8 +17,8 @@ use small_code::CollectBTree;
 
 use super::context::Registry;
 use crate::admission::devices;
-use crate::registry::allocation;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::registry::allocation;
 use crate::storage::keys;
 
 const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");

@@ -16,11 +16,11 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use serde_json::Value;
 
+use crate::auth::authz;
+use crate::call::decode;
 use crate::egress::Routes;
 use crate::response::encode;
 use crate::types::{Body, Gate, RequestBody, UserInfo};
-use crate::auth::authz;
-use crate::call::decode;
 
 /// The prefix of the paths.
 pub const UPGRADE_PATH: &str = "/v1-skiff/upgrade/";

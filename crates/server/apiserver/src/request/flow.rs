@@ -23,13 +23,13 @@ use tokio_util::task::TaskTracker;
 use transport::fair::ConnectionHandle;
 
 use super::renewals::{self, Renewal, Renewals};
-use crate::types::body::{PolledFrame, data_length, intercepted};
 use crate::call::Call;
 use crate::call::query::Query;
 use crate::limits::{self, FlowControl, Limits, UserLimit};
 use crate::response::encode;
-use crate::types::{ANONYMOUS, Body, InProcessUser, PeerAddress, Permit, RequestInfo, UserInfo};
 use crate::storage::watch::Cache;
+use crate::types::body::{PolledFrame, data_length, intercepted};
+use crate::types::{ANONYMOUS, Body, InProcessUser, PeerAddress, Permit, RequestInfo, UserInfo};
 
 /// The path of the debug tables, up to their name.
 pub const DUMP_PATH: &str = "/debug/api_priority_and_fairness/";

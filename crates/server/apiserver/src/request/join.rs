@@ -13,8 +13,8 @@ use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use serde_json::Value;
 
-use crate::call::decode;
 use crate::auth::guesses::Source;
+use crate::call::decode;
 use crate::response::encode;
 use crate::types::{Body, RequestBody};
 

@@ -5,14 +5,14 @@
 //!
 //! The paths that lead to no stored resource are here too. This part does not know `ApiServer`.
 
-pub mod join;
-pub mod dump;
 pub mod cluster_upgrade;
-pub(crate) mod non_resource;
-pub(crate) mod last_day;
 pub(crate) mod computed;
+pub mod dump;
 mod flow;
+pub mod join;
+pub(crate) mod last_day;
 mod metrics;
+pub(crate) mod non_resource;
 mod observe;
 mod path;
 mod renewals;
@@ -36,30 +36,29 @@ use http_body_util::BodyExt;
 use pki::access::USERS_PATH;
 use tokio::time::Instant;
 
+use self::cluster_upgrade::{UPGRADE_PATH, UpgradeHandler};
+use self::computed::ComputedResources;
 pub use self::flow::FlowStage;
 use self::flow::{DUMP_PATH, FlowState, NestedRequest};
+use self::join::{JOIN_PATH, JoinHandler};
 use self::metrics::ClientMetrics;
+use self::non_resource::NonResourceHandler;
 use self::observe::{Observation, UpgradeSlot};
 use self::route::Route;
-use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient, RemoteApiService};
 use crate::auth::authn::front_proxy::RequestHeader;
 use crate::auth::authz;
-use crate::types::body::with_guard;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall, negotiate};
-use crate::request::cluster_upgrade::{self, UPGRADE_PATH, UpgradeHandler};
-use crate::request::computed::{self, ComputedResources};
 use crate::egress::connect::{self, TunnelAcceptor};
-use crate::types::history::FORGET_PATH;
-use crate::request::join::{self, JOIN_PATH, JoinHandler};
-use crate::request::last_day;
-use crate::types::lifecycle::Lifecycle;
 use crate::limits::memory::{ConnectionAccount, Tenant};
-use crate::types::metrics::with_webhook_time;
-use crate::request::non_resource::{self, NonResourceHandler};
+use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient, RemoteApiService};
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Registry, Reply};
 use crate::response::{self, Responder, encode, indent, websocket};
+use crate::types::body::with_guard;
+use crate::types::history::FORGET_PATH;
+use crate::types::lifecycle::Lifecycle;
+use crate::types::metrics::with_webhook_time;
 use crate::types::telemetry::{self, Telemetry};
 use crate::types::{
     ANONYMOUS, Body, Gate, InProcessUser, Permit, RequestBody, Sender, UntrustedCertificate, UserInfo,
@@ -173,8 +172,13 @@ impl RequestHandler {
             && parts.uri.path().starts_with(JOIN_PATH)
         {
             let _permit = self.flow.enter_unauthenticated(&parts)?;
-            return Box::pin(join::serve(handler, self.client(crate::storage::loopback::identity()), parts, body))
-                .await;
+            return Box::pin(join::serve(
+                handler,
+                self.client(crate::storage::loopback::identity()),
+                parts,
+                body,
+            ))
+            .await;
         }
 
         path::take_last_known_prefix(&mut parts)?;

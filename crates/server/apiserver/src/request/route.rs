@@ -17,12 +17,12 @@ use super::timeout;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall};
-use crate::storage::catalog::Catalog;
-use crate::storage::crd::{Conversion, Crd};
 use crate::proxy::streams;
 use crate::registry::Registry;
-use crate::storage::store_error;
+use crate::storage::catalog::Catalog;
+use crate::storage::crd::{Conversion, Crd};
 use crate::storage::keys;
+use crate::storage::store_error;
 use crate::types::{RequestInfo, Sender, UserInfo};
 
 /// The limit on the names of most kinds.

@@ -14,15 +14,15 @@ use tokio::time::Instant;
 
 use crate::admission::pod_security::find_workloads_above_baseline;
 use crate::auth::authn::ClientCertificate;
+use crate::auth::authz;
+use crate::call::decode;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
 use crate::registry::Registry;
 use crate::response::encode;
 use crate::storage::store_error;
-use crate::types::{Body, RequestBody, UserInfo};
-use crate::auth::authz;
-use crate::call::decode;
 use crate::types::server_leases;
+use crate::types::{Body, RequestBody, UserInfo};
 
 const MAX_CERTIFICATE_BYTES: usize = 128 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,8 +11,8 @@ use super::table;
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
 use crate::registry::Page;
-use crate::types::telemetry;
 use crate::storage::watch::CachedObject;
+use crate::types::telemetry;
 
 /// Records the outcome before it is sent, since the client of a write may have disconnected.
 pub fn record_outcome(call: &ResourceCall, code: StatusCode) {

@@ -10,9 +10,9 @@ use http::{Response, StatusCode};
 use serde_json::Value;
 
 use super::{error_limits, warning_limits, yaml};
-use crate::types::body::full;
 use crate::call::negotiate::Accept;
 use crate::types::Body;
+use crate::types::body::full;
 
 /// Bodies of at least this size are compressed for clients that accept gzip.
 pub const MIN_COMPRESSED_BYTES: usize = 128 << 10;

@@ -21,12 +21,12 @@ use super::encode::{self, Gzip, Indentation, MIN_COMPRESSED_BYTES};
 use super::{reduced_pods, shared, table};
 use crate::call::ResourceCall;
 use crate::conversion::Converter;
-use crate::types::lifecycle::Lifecycle;
 use crate::limits;
 use crate::limits::memory::{Claim, Quota, Tenant};
 use crate::registry::Page;
-use crate::types::{Body, BoxError};
 use crate::storage::watch::{Backlog, CachedObject};
+use crate::types::lifecycle::Lifecycle;
+use crate::types::{Body, BoxError};
 
 /// Lists up to this size are sent in one chunk.
 const MAX_UNCHUNKED_BYTES: usize = 64 << 10;

@@ -33,16 +33,16 @@ use self::events::EventRenderer;
 pub use self::list::LongListLimiter;
 use self::protobuf::ProtobufEncoder;
 use self::shared::SharedEncodings;
-use crate::types::body::with_guard;
 use crate::call::ResourceCall;
 use crate::call::negotiate::Accept;
 use crate::conversion::Converter;
-use crate::types::lifecycle::Lifecycle;
 use crate::limits::memory::{MemoryBudgets, Tenant};
 use crate::registry::last_known::Freshness;
 use crate::registry::{Content, Reply};
-use crate::types::{Body, Permit};
 use crate::storage::watch::{Cache, CachedObject, WatchPlan, watch_body};
+use crate::types::body::with_guard;
+use crate::types::lifecycle::Lifecycle;
+use crate::types::{Body, Permit};
 
 /// The memory of an open watch, besides its request and its initial events.
 const WATCH_STATE_BYTES: usize = 8 << 10;

@@ -17,11 +17,11 @@ use streaming::{FrameError, upgrade, websocket};
 use tokio_util::sync::CancellationToken;
 use transport::tcp::KEEPALIVE_IDLE;
 
-use crate::types::body::full;
 use crate::call::ResourceCall;
-use crate::types::lifecycle::Lifecycle;
 use crate::limits::memory::{ConnectionAccount, Tenant};
 use crate::types::Body;
+use crate::types::body::full;
+use crate::types::lifecycle::Lifecycle;
 
 const BINARY_PROTOCOL: &str = "binary.k8s.io";
 const BASE64_PROTOCOL: &str = "base64.binary.k8s.io";

@@ -16,15 +16,15 @@ use serde_json::{Value, json};
 use tokio::task::{JoinError, JoinSet};
 use transport::retry::Backoff;
 
-use crate::server::config::Config;
-use crate::types::error::StartError;
-use crate::storage::loopback::{ControllerContext, json_request};
-use crate::types::Gate;
-use crate::storage::watch::{Cache, ResourceCache, Selection};
 use crate::proxy::aggregation;
 use crate::registry::allocation;
+use crate::server::config::Config;
 use crate::server::dns_service;
 use crate::storage::keys;
+use crate::storage::loopback::{ControllerContext, json_request};
+use crate::storage::watch::{Cache, ResourceCache, Selection};
+use crate::types::Gate;
+use crate::types::error::StartError;
 
 /// Backoff after a bootstrap object could not be written.
 const RETRY_BACKOFF: Backoff = Backoff::from_millis(500, 5_000);

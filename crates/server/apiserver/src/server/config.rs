@@ -8,15 +8,15 @@ use std::time::Duration;
 
 use api_machinery::range::Range;
 
-use crate::registry::access::AccessConfig;
-use crate::proxy::aggregation::ProxyClient;
 use crate::auth::authn::front_proxy::RequestHeader;
+use crate::egress::Mode;
+use crate::proxy::aggregation::ProxyClient;
+use crate::registry::access::AccessConfig;
 use crate::request::cluster_upgrade::UpgradeHandler;
 use crate::request::computed::Explain;
 use crate::request::dump::DumpSource;
-use crate::egress::Mode;
-use crate::types::history::{History, HistoryPeers};
 use crate::request::join::JoinHandler;
+use crate::types::history::{History, HistoryPeers};
 
 /// Settings of the API server.
 #[derive(Clone, Debug)]

@@ -5,11 +5,11 @@
 //! This part also owns the listener, the bootstrap objects and the server's own controllers. Only `options` and the crate's
 //! users know it.
 
-pub mod serve;
-pub(crate) mod controllers;
-pub(crate) mod dns_service;
 pub mod bootstrap;
 pub mod config;
+pub(crate) mod controllers;
+pub(crate) mod dns_service;
+pub mod serve;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,35 +24,37 @@ use store::Store;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::registry::access::Access;
+use self::bootstrap::Bootstrap;
+use self::config::Config;
+use self::controllers::endpoint_reconciler::EndpointReconciler;
+use self::controllers::{
+    cluster_authentication, crd, dns_proxy_label, event_ttl, legacy_token_tracking, priority_and_fairness,
+};
 use crate::admission::chain::AdmissionChain;
-use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient};
-use crate::registry::allocation::{self, ServiceAllocator};
-use crate::server::bootstrap::{self, Bootstrap};
-use crate::storage::catalog::Catalog;
-use crate::request::computed::{ComponentStatuses, ComputedResources, Explanations, ResourceMetrics};
-use crate::server::config::Config;
-use crate::server::controllers::endpoint_reconciler::EndpointReconciler;
-use crate::server::controllers::{cluster_authentication, crd, dns_proxy_label, event_ttl, legacy_token_tracking, priority_and_fairness};
-use crate::conversion::Converter;
 use crate::admission::dns_egress::DnsEgressCheck;
+use crate::admission::webhooks::DynamicAdmission;
+use crate::conversion::Converter;
 use crate::egress::Routes;
 use crate::egress::connect::TunnelAcceptor;
-use crate::types::error::StartError;
-use crate::types::lifecycle::Lifecycle;
-use crate::storage::loopback::{self, ControllerContext};
 use crate::limits::memory::{ConnectionAccount, MemoryBudgets};
-use crate::request::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
+use crate::limits::turns::FairTurns;
+use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient};
 use crate::proxy::{KubeletClient, Kubelets, Proxy};
 use crate::registry::Registry;
+use crate::registry::access::Access;
+use crate::registry::allocation::{self, ServiceAllocator};
+use crate::request::computed::{ComponentStatuses, ComputedResources, Explanations, ResourceMetrics};
+use crate::request::non_resource::{HealthChecks, NonResourceHandler, OpenApi};
 use crate::request::{FlowStage, RequestHandler};
 use crate::response::{LongListLimiter, Responder};
 use crate::storage::StorageBackend;
-use crate::types::telemetry::Telemetry;
-use crate::limits::turns::FairTurns;
-use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
+use crate::storage::catalog::Catalog;
+use crate::storage::loopback::{self, ControllerContext};
 use crate::storage::watch::Cache;
-use crate::admission::webhooks::DynamicAdmission;
+use crate::types::error::StartError;
+use crate::types::lifecycle::Lifecycle;
+use crate::types::telemetry::Telemetry;
+use crate::types::{Body, Gate, Lookup, RequestBody, UserInfo};
 
 /// The external dependencies of a server.
 pub struct Dependencies {

@@ -33,12 +33,12 @@ use transport::sever::{Severable, Severer};
 use transport::tcp;
 
 use crate::auth::authn::{EndedCertificate, PeerCertificate};
-use crate::server::config::{Config, Serving};
-use crate::limits::handshakes::HandshakeQueue;
-use crate::server::ApiServer;
 use crate::auth::tls::{CurrentTls, Peer, Tls, TlsError};
-use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
+use crate::limits::handshakes::HandshakeQueue;
 use crate::limits::unread_body;
+use crate::server::ApiServer;
+use crate::server::config::{Config, Serving};
+use crate::types::{Body, BoxError, LocalConnection, PeerAddress};
 
 /// Connections on which no request has authenticated yet, besides one for each node that exists at start.
 const MAX_UNAUTHENTICATED: usize = 1024;

@@ -12,8 +12,8 @@ use api_machinery::value_ext::ValueExt;
 use bytes::Bytes;
 use serde_json::Value;
 
-use crate::types::endpoint::{ClientConfigError, Endpoint};
 use crate::storage::keys::prefix_of;
+use crate::types::endpoint::{ClientConfigError, Endpoint};
 
 /// The key prefix of CRDs.
 pub const CRD_PREFIX: &str = "/registry/apiextensions.k8s.io/customresourcedefinitions/";

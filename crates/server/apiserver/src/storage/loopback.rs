@@ -6,9 +6,9 @@ use api_machinery::clock::Clock;
 use http::Request;
 use serde_json::Value;
 
-use crate::types::lifecycle::Lifecycle;
-use crate::types::UserInfo;
 use crate::storage::watch::Cache;
+use crate::types::UserInfo;
+use crate::types::lifecycle::Lifecycle;
 
 /// The dependencies that all of the server's controllers share.
 #[derive(Clone)]

@@ -5,11 +5,11 @@
 //! This part also owns the keys, the catalog of served resources, and the watch cache. It knows no admission and no response
 //! format.
 
-pub mod loopback;
-pub mod watch;
 pub mod catalog;
 pub(crate) mod crd;
 pub mod keys;
+pub mod loopback;
+pub mod watch;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -6,18 +6,18 @@
 //!
 //! This part also has small formats and hooks. It knows no stage.
 
-pub(crate) mod name_index;
-pub mod webhook_stand_in;
-pub(crate) mod telemetry;
-pub(crate) mod server_leases;
-pub mod history;
-pub(crate) mod error;
-pub(crate) mod metrics;
-pub(crate) mod lifecycle;
+pub(crate) mod body;
 pub(crate) mod discovery;
 pub(crate) mod endpoint;
+pub(crate) mod error;
+pub mod history;
+pub(crate) mod lifecycle;
+pub(crate) mod metrics;
+pub(crate) mod name_index;
 pub(crate) mod references;
-pub(crate) mod body;
+pub(crate) mod server_leases;
+pub(crate) mod telemetry;
+pub mod webhook_stand_in;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -206,9 +206,9 @@ pub trait Lookup: Send + Sync {
         text: &'a str,
     ) -> Result<Scan<'a>, ApiError> {
         let pods = self.scan("", "pods", Some(namespace).filter(|name| !name.is_empty()), text).await?;
-        Ok(Box::new(
-            pods.filter(move |pod| pod.as_ref().is_ok_and(|pod| crate::types::references::node_name(pod) == node)),
-        ))
+        Ok(Box::new(pods.filter(move |pod| {
+            pod.as_ref().is_ok_and(|pod| crate::types::references::node_name(pod) == node)
+        })))
     }
 
     /// The readable objects of a namespace that have a label.

@@ -180,8 +180,9 @@ async fn wait_for_disks(data_dir: &Path, role: &str) {
 
 fn missing_disk(data_dir: &Path, parts: &[&str]) -> Option<String> {
     let mut paths = parts.iter().map(|part| data_dir.join(part));
-    let dangling = paths
-        .find(|path| host::files::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound))?;
+    let dangling = paths.find(|path| {
+        host::files::paths::resolve(path).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+    })?;
 
     let link = dangling.ancestors().find(|ancestor| ancestor.is_link())?;
     Some(format!("the target of the symlink {}; is its disk mounted?", link.display()))

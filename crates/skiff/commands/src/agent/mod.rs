@@ -2,13 +2,13 @@
 //!
 //! This part also has what a server shares with its agent. It knows no control plane.
 
-pub(crate) mod saved_pods;
-pub(crate) mod pod_encryption;
-pub(crate) mod node_process;
-pub(crate) mod load_balancers;
-pub(crate) mod k3s_volumes;
-pub(crate) mod host_changes;
 pub(crate) mod deleted_node;
+pub(crate) mod host_changes;
+pub(crate) mod k3s_volumes;
+pub(crate) mod load_balancers;
+pub(crate) mod node_process;
+pub(crate) mod pod_encryption;
+pub(crate) mod saved_pods;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -44,10 +44,8 @@ use supervisor::Reports;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::deleted_node;
+use self::load_balancers::announce;
 use crate::flags::{AgentFlags, NodeFlags};
-use crate::agent::load_balancers::announce;
-use crate::agent::saved_pods;
 use crate::process::tasks::supervise;
 
 const KUBELET_PORT: u16 = 10250;

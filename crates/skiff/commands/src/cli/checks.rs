@@ -8,17 +8,17 @@ use data_dir::admin_kubeconfig;
 use data_dir::layout::ADMIN_KUBECONFIG;
 use kube_proxy::ProxyMode;
 use kubelet::config::RuntimeKind;
-use pod_rules::eviction::Signal;
 use offload::PathExt;
 use pod_network::Mode;
+use pod_rules::eviction::Signal;
 use preflight::{CheckConfigFlags, Finding, Node, Runtime, Setup};
 use settings::problems::Problems;
 
-use crate::cli::{Command, Flags};
-use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
 use crate::agent::pod_encryption::{self, Choice};
-use crate::{agent, server};
+use crate::cli::{Command, Flags};
 use crate::cli::{damaged_files, validation};
+use crate::flags::{AgentFlags, NodeFlags, ServerFlags};
+use crate::{agent, server};
 
 const CORRECT: &str = "Correct the flag or the configuration file.";
 

@@ -2,18 +2,18 @@
 //!
 //! This part also validates command lines, and checks the machine for them.
 
-#[cfg(test)]
-mod flag_reference;
-#[cfg(test)]
-mod quoted_commands;
+pub(crate) mod checks;
+pub(crate) mod damaged_files;
 #[cfg(test)]
 mod field_names;
-pub(crate) mod service;
-pub(crate) mod server_settings;
-pub(crate) mod validation;
-pub(crate) mod damaged_files;
-pub(crate) mod checks;
+#[cfg(test)]
+mod flag_reference;
 pub(crate) mod help;
+#[cfg(test)]
+mod quoted_commands;
+pub(crate) mod server_settings;
+pub(crate) mod service;
+pub(crate) mod validation;
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;

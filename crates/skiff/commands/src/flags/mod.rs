@@ -1,8 +1,8 @@
 //! Flags of `skiff server` and `skiff agent`. They have k3s's names where k3s has one.
 
-pub(crate) mod policy_enforcement;
-pub(crate) mod node_name;
 pub(crate) mod component_args;
+pub(crate) mod node_name;
+pub(crate) mod policy_enforcement;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -20,7 +20,7 @@ use settings::cluster::ClusterSettings;
 use settings::packaged::PackagedFlags;
 use settings::recorded::Recorded;
 
-use crate::flags::policy_enforcement::NetworkPolicyFlags;
+use self::policy_enforcement::NetworkPolicyFlags;
 
 /// Flags of `skiff server`.
 #[derive(Args, Clone, Debug)]

@@ -2,10 +2,9 @@
 //!
 //! It knows no command.
 
-pub(crate) mod tasks;
-pub(crate) mod panic_check;
-pub(crate) mod thread_floor;
-pub(crate) mod secret_arguments;
-pub(crate) mod logging;
 pub(crate) mod captured_warnings;
-
+pub(crate) mod logging;
+pub(crate) mod panic_check;
+pub(crate) mod secret_arguments;
+pub(crate) mod tasks;
+pub(crate) mod thread_floor;

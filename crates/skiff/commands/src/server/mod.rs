@@ -1,18 +1,18 @@
 //! `skiff server`: the control plane in one process, and an agent in another.
 
+pub(crate) mod control_plane_vip;
+pub(crate) mod high_availability;
+pub(crate) mod kubelet_access;
+pub(crate) mod local_storage;
+pub(crate) mod migrations;
+pub(crate) mod node_releases;
+pub(crate) mod node_token;
+pub(crate) mod runtime_classes;
+pub(crate) mod server_condition;
 #[cfg(test)]
 mod start_tests;
-pub(crate) mod taken_host_ports;
 pub(crate) mod stored_version;
-pub(crate) mod server_condition;
-pub(crate) mod runtime_classes;
-pub(crate) mod node_token;
-pub(crate) mod node_releases;
-pub(crate) mod migrations;
-pub(crate) mod local_storage;
-pub(crate) mod kubelet_access;
-pub(crate) mod high_availability;
-pub(crate) mod control_plane_vip;
+pub(crate) mod taken_host_ports;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -48,16 +48,15 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::flags::ServerFlags;
-use crate::server::kubelet_access::KubeletAccess;
+use self::kubelet_access::KubeletAccess;
+use self::server_condition::ServerCondition;
 use crate::agent::node_process::AgentProcess;
-use crate::tools::notifications::Notifications;
 use crate::agent::pod_encryption::{self, Choice};
-use crate::server::server_condition::ServerCondition;
-use crate::process::tasks::{election_identity, run_in_server, supervise};
-use crate::tools::why::Explainer;
-use crate::server::{control_plane_vip, local_storage, migrations, node_releases, node_token, runtime_classes, stored_version};
 use crate::agent::{load_balancers, node_process};
+use crate::flags::ServerFlags;
+use crate::process::tasks::{election_identity, run_in_server, supervise};
+use crate::tools::notifications::Notifications;
+use crate::tools::why::Explainer;
 
 /// Runs until shutdown, or until a control plane component fails.
 pub async fn run(mut flags: ServerFlags, shutdown: CancellationToken) -> Result<()> {

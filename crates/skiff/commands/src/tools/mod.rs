@@ -2,11 +2,10 @@
 //!
 //! It starts neither a server nor an agent.
 
-pub(crate) mod why;
-pub(crate) mod volumes;
-pub(crate) mod users;
-pub(crate) mod upgrade;
-pub(crate) mod notifications;
-pub(crate) mod images;
 pub(crate) mod cli_tools;
-
+pub(crate) mod images;
+pub(crate) mod notifications;
+pub(crate) mod upgrade;
+pub(crate) mod users;
+pub(crate) mod volumes;
+pub(crate) mod why;

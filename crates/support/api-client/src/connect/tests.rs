@@ -60,7 +60,8 @@ impl Fixture {
         std::fs::write(directory.path().join("key.pem"), signed.signing_key.serialize_pem())
             .expect("written");
         let clients =
-            crate::serving::clients::ClientAuthenticator::new(Some(signed.cert.pem().as_bytes()), None).expect("a CA");
+            crate::serving::clients::ClientAuthenticator::new(Some(signed.cert.pem().as_bytes()), None)
+                .expect("a CA");
         let key =
             rustls_pki_types::PrivateKeyDer::try_from(signed.signing_key.serialize_der()).expect("a key");
         let config = rustls::ServerConfig::builder_with_provider(trust::crypto_provider().into())

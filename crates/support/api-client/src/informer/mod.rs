@@ -7,8 +7,8 @@
 //! An object that does not decode is logged and keeps its last decoded state. If it has none, [`Informer::get`] does
 //! not find it: check [`Informer::is_unreadable`] before cleaning up after an object that seems deleted.
 
-pub(crate) mod reflector;
 pub(crate) mod cache;
+pub(crate) mod reflector;
 
 use std::any::type_name;
 use std::collections::BTreeSet;
@@ -21,12 +21,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::reflector::Selection;
+use self::reflector::SharedCache;
 use crate::ObjectKey;
 use crate::api::{Api, ListWatch, Object, Pack, decode_compact};
 use crate::metadata_api::MetadataApi;
 use crate::objects::packing::Packing;
-pub use crate::informer::reflector::Selection;
-use crate::informer::reflector::{self, SharedCache};
 use crate::objects::untyped::{Untyped, typed};
 
 /// One object's change. `old` is absent when it is new, `new` when it is gone.

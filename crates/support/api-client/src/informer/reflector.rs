@@ -20,10 +20,10 @@ use crate::ObjectKey;
 use crate::api::ListWatch;
 use crate::informer::cache::{Cache, IndexFunction};
 use crate::objects::packing::{Packer, Packing, Stored};
-use crate::selector::FieldSelector;
-use crate::time_slice::TimeSlice;
 use crate::objects::undecodable::{Received, Undecodable};
 use crate::objects::untyped::Untyped;
+use crate::selector::FieldSelector;
+use crate::time_slice::TimeSlice;
 
 const PAGE_SIZE: u32 = 500;
 /// Seconds after which the server ends a watch, which is then resumed.

@@ -12,9 +12,9 @@ use transport::tls::TlsOptions;
 
 use super::values::read;
 use crate::Context;
+use crate::reload::Reloading;
 use crate::serving::clients::ClientAuthenticator;
 use crate::serving::health::{HEALTH_PATHS, Metrics, Server, ServingTls, Tls};
-use crate::reload::Reloading;
 
 /// The secure serving flags, except `--secure-port`, whose default differs by component.
 #[derive(Args, Clone, Debug)]

@@ -25,8 +25,8 @@ use transport::tls::TlsOptions;
 use trust::ClientChain;
 
 use crate::Context;
-use crate::serving::clients::ClientAuthenticator;
 use crate::reload::Reloading;
+use crate::serving::clients::ClientAuthenticator;
 use crate::serving::reviews::{self, RequestAttributes};
 
 /// Beyond this, the address with the most connections loses its oldest.

@@ -1,7 +1,6 @@
 //! A component's own server: health, metrics, and who may read them.
 
-pub mod subject;
-pub mod reviews;
-pub mod health;
 pub mod clients;
-
+pub mod health;
+pub mod reviews;
+pub mod subject;

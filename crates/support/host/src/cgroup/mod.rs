@@ -10,12 +10,12 @@ use offload::PathExt;
 use crate::mount;
 use crate::process::Identity;
 
-pub mod process_usage;
 mod ceilings;
 mod details;
 mod freezer;
 mod groups;
 mod pressure;
+pub mod process_usage;
 mod scopes;
 mod usage;
 

@@ -3,10 +3,10 @@
 //! This part also owns removal, locks and damaged files. It knows no process and no mount table.
 
 pub mod daemon_log;
+pub mod damage;
 pub mod disk_usage;
 pub mod fs_group;
 pub mod lock;
-pub mod damage;
 pub mod paths;
 pub mod remove;
 

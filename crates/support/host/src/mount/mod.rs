@@ -2,9 +2,9 @@
 //!
 //! This part also owns bind mounts and project quotas. It knows no volume.
 
-pub mod project_quota;
-pub mod known_mounts;
 pub mod bind_mounts;
+pub mod known_mounts;
+pub mod project_quota;
 
 use std::ffi::{CString, OsString};
 use std::io;

@@ -4,17 +4,17 @@
 //!
 //! This part also owns links, packet filters and the resolver's file. It plans no rule.
 
-pub mod wireguard;
-pub mod resolv_conf;
-pub mod ping;
-pub mod nft;
-pub(crate) mod netlink;
-pub mod links;
-pub mod ipvs;
-pub mod iptables;
-pub mod ip_family;
-pub mod forwarding;
 pub mod arp;
+pub mod forwarding;
+pub mod ip_family;
+pub mod iptables;
+pub mod ipvs;
+pub mod links;
+pub(crate) mod netlink;
+pub mod nft;
+pub mod ping;
+pub mod resolv_conf;
+pub mod wireguard;
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -22,10 +22,9 @@ use std::path::Path;
 use ipnet::IpNet;
 use offload::PathExt;
 
-use crate::network::forwarding;
-pub use crate::network::forwarding::SERVICE_LINK;
-use crate::network::ip_family::IpFamily;
-use crate::network::links::{self, Change, LinkError};
+pub use self::forwarding::SERVICE_LINK;
+use self::ip_family::IpFamily;
+use self::links::{Change, LinkError};
 use crate::process::{self, ProcessError};
 use crate::system::tunables::{SysctlError, replace_sysctl, restore_sysctl, set_ipv6_option, sysctl};
 

@@ -9,7 +9,10 @@ use ring::rand::{SecureRandom, SystemRandom};
 use rustix::net::AddressFamily;
 use rustix::net::netlink::GENERIC;
 
-use crate::network::netlink::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, attributes, decode_ip, find_attribute, put_attribute, put_generic_message, put_string};
+use crate::network::netlink::{
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, attributes, decode_ip, find_attribute,
+    put_attribute, put_generic_message, put_string,
+};
 
 const GET_DEVICE: u8 = 0;
 const SET_DEVICE: u8 = 1;

@@ -4,15 +4,15 @@
 //! This part also owns their namespaces and users, and the `pause` program. It knows no cgroup and no network.
 
 pub mod build_id;
-pub mod nss;
-pub mod pause;
+pub mod confinement;
+pub mod heartbeat;
+pub mod hidden_arguments;
 pub mod machines;
 pub mod namespaces;
-pub mod heartbeat;
-pub mod unprivileged;
+pub mod nss;
+pub mod pause;
 pub(crate) mod spawn;
-pub mod hidden_arguments;
-pub mod confinement;
+pub mod unprivileged;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -30,10 +30,9 @@ use rustix::process::{Pid, PidfdFlags, Signal};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
-use crate::process::confinement::Confinement;
-use crate::process::hidden_arguments;
-use crate::process::spawn::spawn;
-use crate::process::unprivileged::User;
+use self::confinement::Confinement;
+use self::spawn::spawn;
+use self::unprivileged::User;
 
 /// Holds a secret that containerd, CNI plugins and other children must not inherit.
 const JOIN_TOKEN_VARIABLE: &str = "SKIFF_TOKEN";

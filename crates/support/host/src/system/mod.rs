@@ -2,16 +2,15 @@
 //!
 //! This part also owns kernel parameters, D-Bus and what differs between distributions. It knows no network and no container.
 
-pub mod tunables;
-pub mod logind;
+pub mod access;
 pub mod dbus;
 pub mod disk_reserve;
 pub mod distribution;
-pub mod access;
 pub mod kernel_features;
+pub mod logind;
+pub mod tunables;
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 
 /// `CAP_SYS_RESOURCE`: without it no process may lower its own OOM score.

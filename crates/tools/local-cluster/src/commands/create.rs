@@ -8,17 +8,17 @@ use k8s_openapi::api::core::v1::ServiceAccount;
 use serde_json::json;
 use transport::retry::Backoff;
 
-use crate::layout::{self, Description, HOST_NAME, Layout};
-use crate::images::load::{self, Archive};
 use crate::commands::options::{CreateFlags, Plan};
-use crate::owner::process::{self, Interruption};
-use crate::nodes::readiness::{wait_until_ready, while_running};
 use crate::commands::switch_process::HostListeners;
-use crate::{context, images, nodes, progress};
 use crate::commands::{dev_tools, membership, remove};
-use crate::network::{kubeconfig, loopback, registry, switch};
+use crate::images::load::{self, Archive};
 use crate::layout::mappings;
+use crate::layout::{self, Description, HOST_NAME, Layout};
+use crate::network::{kubeconfig, loopback, registry, switch};
+use crate::nodes::readiness::{wait_until_ready, while_running};
+use crate::owner::process::{self, Interruption};
 use crate::owner::{requirements, sudo, user_namespace};
+use crate::{context, images, nodes, progress};
 
 /// Validates `server` or `agent` and its flags, as a start does. The binary provides this, since it defines the flags.
 pub type CheckNodeCommand = fn(&[String]) -> Result<()>;

@@ -10,8 +10,9 @@ use crate::layout::{Description, Layout};
 
 /// One line for each tool that is installed, or that the working directory has a file for.
 pub fn advice(layout: &Layout, description: &Description, context: &str) -> Vec<String> {
-    let is_used =
-        |program: &str, file: &str| host::system::access::find_program(program).is_some() || Path::new(file).exists();
+    let is_used = |program: &str, file: &str| {
+        host::system::access::find_program(program).is_some() || Path::new(file).exists()
+    };
 
     let mut lines = Vec::new();
     if is_used("tilt", "Tiltfile") {

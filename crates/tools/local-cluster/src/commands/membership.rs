@@ -10,13 +10,13 @@ use data_dir::layout::SHARED_SERVER_FILES;
 use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::api::DeleteParams;
 
-use crate::layout::{self, Layout, MAX_NODES, TOKEN};
-use crate::owner::process::Interruption;
-use crate::nodes::readiness::{wait_until_ready, while_running};
-use crate::images::{archives, self};
-use crate::{nodes, progress};
 use crate::commands::{power, remove};
+use crate::images::{self, archives};
+use crate::layout::{self, Layout, MAX_NODES, TOKEN};
 use crate::network::switch;
+use crate::nodes::readiness::{wait_until_ready, while_running};
+use crate::owner::process::Interruption;
+use crate::{nodes, progress};
 
 const JOIN_TIMEOUT: Duration = Duration::from_secs(120);
 

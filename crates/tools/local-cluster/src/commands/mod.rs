@@ -1,14 +1,14 @@
 //! The subcommands of `skiff cluster`.
 
-pub(crate) mod switch_process;
-pub(crate) mod dev_tools;
-pub(crate) mod update;
-pub(crate) mod remove;
-pub(crate) mod power;
-pub(crate) mod options;
-pub(crate) mod membership;
-pub(crate) mod export;
 pub(crate) mod create;
+pub(crate) mod dev_tools;
+pub(crate) mod export;
+pub(crate) mod membership;
+pub(crate) mod options;
+pub(crate) mod power;
+pub(crate) mod remove;
+pub(crate) mod switch_process;
+pub(crate) mod update;
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -18,18 +18,17 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use offload::PathExt;
 
-use crate::commands::create::CheckNodeCommand;
-use crate::commands::export::{self, ExportFlags};
-use crate::layout::{self, DEFAULT_NAME, Layout};
+use self::create::CheckNodeCommand;
+use self::export::ExportFlags;
+use self::options::CreateFlags;
+use self::update::UpdateFlags;
 use crate::images::load::{self, Archive};
-use crate::commands::options::CreateFlags;
-use crate::owner::sudo::{self, Caller};
-use crate::commands::update::{self, UpdateFlags};
-use crate::commands::{create, membership, power, remove, switch_process};
+use crate::layout::{self, DEFAULT_NAME, Layout};
 use crate::network::{egress, kubeconfig, switch};
-use crate::nodes::{environment, init, self};
-use crate::{images, progress, selection};
+use crate::nodes::{self, environment, init};
+use crate::owner::sudo::{self, Caller};
 use crate::owner::{process, requirements, user_namespace};
+use crate::{images, progress, selection};
 
 /// Flags of `skiff cluster`.
 #[derive(Args, Clone, Debug)]
@@ -388,7 +387,8 @@ fn exec(layout: &Layout, all_nodes: &[String], node: &str, command: &[String]) -
     let init = nodes::require_running(layout, node)?;
     user_namespace::enter(layout)?;
 
-    let error = host::process::machines::become_command(&host::process::machines::command_inside(init, command));
+    let error =
+        host::process::machines::become_command(&host::process::machines::command_inside(init, command));
     Err(error).context("cannot run nsenter")
 }
 

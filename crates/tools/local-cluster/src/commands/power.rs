@@ -9,11 +9,11 @@ use kubelet::host_shutdown::Hold;
 use offload::fs::File;
 
 use crate::layout::Layout;
-use crate::nodes::readiness::{wait_for_api_server, wait_for_heartbeats, wait_until_ready, while_running};
-use crate::{context, images, progress};
-use crate::nodes::{environment, self};
-use crate::owner::process;
 use crate::network::{registry, switch};
+use crate::nodes::readiness::{wait_for_api_server, wait_for_heartbeats, wait_until_ready, while_running};
+use crate::nodes::{self, environment};
+use crate::owner::process;
+use crate::{context, images, progress};
 
 /// How long commands wait for nodes by default.
 pub const READY_SECONDS: u32 = 120;
@@ -190,7 +190,8 @@ async fn stop_pods(layout: &Layout, node: &str, grace: Duration) -> Result<Optio
 
     let network = File::open(format!("/proc/{}/ns/net", init.pid))?;
     let stopping = move || process::new_runtime()?.block_on(runtime.stop_pods(grace));
-    let killed = small_code::spawn_blocking(move || host::network::links::in_namespace(&network, stopping)?).await??;
+    let killed =
+        small_code::spawn_blocking(move || host::network::links::in_namespace(&network, stopping)?).await??;
     for pod in killed {
         progress::note(&format!("warning: pod {pod} did not exit within its grace period, and was killed"));
     }

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use host::cgroup::Hierarchy;
-use host::process::machines::Networks;
 use host::mount::{LinuxMounts, unmount_under};
+use host::process::machines::Networks;
 
 use crate::layout::Layout;
-use crate::owner::process::{find_of_cluster, kill_all};
-use crate::{context, progress};
 use crate::network::egress;
+use crate::owner::process::{find_of_cluster, kill_all};
 use crate::owner::user_namespace;
+use crate::{context, progress};
 
 /// A cgroup stays busy for a moment after its last process exits.
 const CGROUP_RETRY_INTERVAL: Duration = Duration::from_millis(20);

@@ -20,14 +20,14 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::reservation::{self, DetachedListener};
 
-use crate::network::balancer::Balancer;
+use crate::layout::subnet::Subnet;
 use crate::layout::{self, BRIDGE, Description, Layout, SERVER_PORT};
+use crate::network::balancer::Balancer;
 use crate::network::loopback::Destinations;
 use crate::network::published_ports::Listener;
-use crate::layout::subnet::Subnet;
 use crate::network::{egress, kubeconfig, proxy, published_ports, registry};
-use crate::owner::process;
 use crate::nodes::renewal;
+use crate::owner::process;
 
 pub const MAX_OPEN_FILES: u64 = 65536;
 

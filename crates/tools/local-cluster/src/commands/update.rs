@@ -9,16 +9,16 @@ use anyhow::{Context, Result, ensure};
 use api_machinery::terminal::escape;
 use clap::Args;
 
-use crate::layout::{self, Description, FORMAT, Layout};
-use crate::layout::mappings::{Protocol, PublishedPort, Volume};
 use crate::commands::options::{self, ConfigFile, merge_arguments};
-use crate::owner::process::{self, Interruption};
-use crate::network::published_ports::Listener;
 use crate::commands::switch_process::MAX_OPEN_FILES;
 use crate::commands::{create, power};
+use crate::layout::mappings::{Protocol, PublishedPort, Volume};
+use crate::layout::{self, Description, FORMAT, Layout};
+use crate::network::published_ports::Listener;
 use crate::network::{loopback, switch};
-use crate::{nodes, progress};
+use crate::owner::process::{self, Interruption};
 use crate::owner::{requirements, user_namespace};
+use crate::{nodes, progress};
 
 /// The stored objects depend on the flags that start like this.
 const FIXED_FLAGS: [&str; 5] =

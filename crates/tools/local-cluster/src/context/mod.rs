@@ -15,10 +15,10 @@ use serde_json::{Value, json};
 use transport::retry::Backoff;
 
 use self::document::{Document, LISTS};
-use crate::network::kubeconfig::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::layout::Layout;
-use crate::progress;
+use crate::network::kubeconfig::{self, CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 use crate::owner::user_namespace;
+use crate::progress;
 
 const RECORD_FILE: &str = "context.json";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);

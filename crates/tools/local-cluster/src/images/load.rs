@@ -16,8 +16,8 @@ use small_code::CollectBTree;
 use crate::images::archives::{IMAGES_DIR, Index, images_directory};
 use crate::images::{self, IMPORT_TIMEOUT};
 use crate::layout::{DATA_DIR, Layout, PROGRAM};
-use crate::{nodes, progress};
 use crate::owner::process;
+use crate::{nodes, progress};
 
 /// The kubelet ignores a file with this name.
 const INCOMING: &str = "incoming.new";
@@ -99,7 +99,8 @@ fn export_image(source: &str, copy: &mut File) -> Result<()> {
 
     progress::note(&format!("exporting {image} from {engine} ..."));
     let save = Command::new(engine).args(["save", &image]);
-    let is_saved = process::run_in_child(copy, || Err(host::process::machines::become_command(&save).into()))?;
+    let is_saved =
+        process::run_in_child(copy, || Err(host::process::machines::become_command(&save).into()))?;
     ensure!(is_saved, "`{engine} save {image}` failed");
     Ok(())
 }
@@ -216,8 +217,9 @@ async fn import(layout: &Layout, node: &str) -> Result<Option<String>> {
     let inside = format!("{DATA_DIR}/{IMAGES_DIR}/{INCOMING}");
     let words = [PROGRAM, "images", "--data-dir", DATA_DIR, "import", &inside];
 
-    let output =
-        LinuxRunner.output(&host::process::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT)).await?;
+    let output = LinuxRunner
+        .output(&host::process::machines::command_inside(init, words).timeout(IMPORT_TIMEOUT))
+        .await?;
     if !output.success() {
         let message = process::failure_message(&String::from_utf8_lossy(&output.stderr));
         bail!("{node}: {}", message.replace(&inside, "the archive"));

@@ -1,7 +1,7 @@
 //! Lists and removes the images of a cluster's nodes, and waits for their imports.
 
-pub(crate) mod load;
 pub(crate) mod archives;
+pub(crate) mod load;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,7 +13,7 @@ use kubelet::node_runtime::{NodeImage, NodeRuntime, full_image_name};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::images::archives::{IMAGES_DIR, Index, images_directory};
+use self::archives::{IMAGES_DIR, Index, images_directory};
 use crate::layout::{DATA_DIR, Layout};
 use crate::{nodes, progress};
 

@@ -1,7 +1,7 @@
 //! The paths, node names and addresses of a cluster.
 
-pub(crate) mod subnet;
 pub(crate) mod mappings;
+pub(crate) mod subnet;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,8 +16,8 @@ use pod_network::options::PodNetwork;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
 
-use crate::layout::mappings::{PublishedPort, Volume, resolve_symlinks};
-use crate::layout::subnet::Subnet;
+use self::mappings::{PublishedPort, Volume, resolve_symlinks};
+use self::subnet::Subnet;
 
 /// The format of the clusters that this version creates.
 ///

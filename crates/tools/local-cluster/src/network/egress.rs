@@ -15,12 +15,12 @@ use offload::PathExt;
 use tokio::net::TcpStream;
 use transport::retry::Backoff;
 
-use crate::network::internet::{self, UPLINK};
 use crate::layout::{BRIDGE, Layout, RESOLVER};
+use crate::network::internet::{self, UPLINK};
 use crate::network::loopback::Destinations;
+use crate::network::proxy;
 use crate::owner::{process, user_namespace};
 use crate::progress;
-use crate::network::proxy;
 
 /// The switch's port to which packet rules divert the connections that it relays.
 pub const RELAY_PORT: u16 = 1080;
@@ -104,8 +104,9 @@ async fn ensure_pasta(layout: &Layout, switch: Identity) -> Result<()> {
 
     // One may be left from an earlier switch.
     stop_pasta(layout).await?;
-    let program = host::system::access::find_program("pasta")
-        .with_context(|| format!("pasta is missing ({})", host::system::distribution::install_command("passt")))?;
+    let program = host::system::access::find_program("pasta").with_context(|| {
+        format!("pasta is missing ({})", host::system::distribution::install_command("passt"))
+    })?;
     let tun = std::fs::File::options().read(true).write(true).open("/dev/net/tun");
     tun.context("pasta cannot open /dev/net/tun, whose usual mode is 0666")?;
 

@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::layout::{Description, HOST_NAME, Layout};
 use crate::layout::mappings::{MAX_PORTS, parse_range};
+use crate::layout::{Description, HOST_NAME, Layout};
 
 /// Parses `PORT` or `FIRST-LAST`.
 pub fn parse_ports(text: &str) -> Result<impl Iterator<Item = u16> + use<>> {

@@ -2,14 +2,13 @@
 //!
 //! It starts no node.
 
-pub(crate) mod kubeconfig;
-pub(crate) mod udp_relay;
-pub(crate) mod switch;
-pub(crate) mod registry;
-pub(crate) mod published_ports;
-pub(crate) mod proxy;
-pub(crate) mod loopback;
-pub(crate) mod internet;
-pub(crate) mod egress;
 pub(crate) mod balancer;
-
+pub(crate) mod egress;
+pub(crate) mod internet;
+pub(crate) mod kubeconfig;
+pub(crate) mod loopback;
+pub(crate) mod proxy;
+pub(crate) mod published_ports;
+pub(crate) mod registry;
+pub(crate) mod switch;
+pub(crate) mod udp_relay;

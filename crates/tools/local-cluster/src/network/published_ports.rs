@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::reservation::{self, DetachedListener, Reserved};
 
-use crate::layout::{self, Layout};
 use crate::layout::mappings::{Protocol, PublishedPort};
+use crate::layout::{self, Layout};
 use crate::network::{kubeconfig, proxy, switch, udp_relay};
 
 /// Long enough for a second ARP request, if the address was only just assigned.

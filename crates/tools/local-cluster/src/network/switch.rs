@@ -9,8 +9,8 @@ use host::notify::Watch;
 use host::process::{Daemon, Identity};
 use ipnet::IpNet;
 
-use crate::layout::{self, BRIDGE, Description, Layout};
 use crate::layout::subnet::Subnet;
+use crate::layout::{self, BRIDGE, Description, Layout};
 use crate::network::{egress, internet};
 use crate::owner::process;
 

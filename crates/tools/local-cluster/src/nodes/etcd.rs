@@ -10,8 +10,8 @@ use api_machinery::entropy::Entropy;
 use host::process::Identity;
 use pki::{EtcdPki, write_if_changed};
 
-use crate::layout::{self, DATA_DIR, LOCK_TIMEOUT, Layout};
 use crate::layout::subnet::Subnet;
+use crate::layout::{self, DATA_DIR, LOCK_TIMEOUT, Layout};
 
 /// The program, as Debian installs it.
 const PROGRAM: &str = "etcd";

@@ -9,15 +9,15 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::FutureExt;
-use host::network::links::{self, Change};
 use host::mount::{LinuxMounts, Mounts};
+use host::network::links::{self, Change};
 use tokio::signal::unix::{SignalKind, signal};
 use transport::reservation::DetachedListener;
 
 use crate::layout::{Layout, PROGRAM, RESOLVER};
+use crate::network::{proxy, registry};
 use crate::nodes::{environment, node_root};
 use crate::owner::process;
-use crate::network::{proxy, registry};
 
 /// The file in which it reports `PREPARED` or an error.
 pub const STATE: &str = "state";

@@ -1,12 +1,12 @@
 //! Starts, stops and partitions nodes.
 
-pub(crate) mod renewal;
-pub(crate) mod logs;
-pub(crate) mod readiness;
-pub(crate) mod node_root;
-pub(crate) mod init;
-pub(crate) mod etcd;
 pub(crate) mod environment;
+pub(crate) mod etcd;
+pub(crate) mod init;
+pub(crate) mod logs;
+pub(crate) mod node_root;
+pub(crate) mod readiness;
+pub(crate) mod renewal;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,12 +18,11 @@ use host::notify::Watch;
 use host::process::Identity;
 use kubelet::node_runtime::NodeRuntime;
 
-use crate::nodes::init::{PREPARED, STATE};
+use self::init::{PREPARED, STATE};
 use crate::layout::{self, DATA_DIR, Description, Layout, PROGRAM, TOKEN};
-use crate::owner::process::{find_own, has_link, run_daemon, wait_for_exit};
 use crate::network::registry::mirrors;
-use crate::nodes::{environment, etcd};
 use crate::network::{loopback, switch};
+use crate::owner::process::{find_own, has_link, run_daemon, wait_for_exit};
 
 /// Time between SIGTERM and SIGKILL for a node's processes.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,8 +178,8 @@ async fn start_machine(layout: &Layout, node: &str) -> Result<Identity> {
     let words: [OsString; 4] =
         ["cluster".into(), "run-node".into(), layout.directory.clone().into(), node.into()];
     let log = node_dir.join("machine.log");
-    let machine =
-        host::process::machines::start(&program, words, &log).context("cannot start the node's init process")?;
+    let machine = host::process::machines::start(&program, words, &log)
+        .context("cannot start the node's init process")?;
 
     let contents = loop {
         if let Ok(contents) = std::fs::read_to_string(&state) {

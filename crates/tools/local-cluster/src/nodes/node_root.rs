@@ -12,11 +12,11 @@ use anyhow::{Context, Result};
 use offload::PathExt;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind_recursive, mount_remount};
 
-use crate::layout::{self, Description, Layout, PROGRAM, RESOLVER};
 use crate::layout::mappings::Volume;
+use crate::layout::{self, Description, Layout, PROGRAM, RESOLVER};
 use crate::network::registry::mirrors;
-use crate::owner::{delegation, user_namespace};
 use crate::nodes::environment;
+use crate::owner::{delegation, user_namespace};
 
 /// Where this machine's root is while the node's is filled.
 const OLD_ROOT: &str = "/.machine";

@@ -8,8 +8,8 @@ use anyhow::{Context, Result};
 use data_dir::admin_kubeconfig;
 use offload::PathExt;
 
-use crate::nodes::etcd;
 use crate::layout::Layout;
+use crate::nodes::etcd;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

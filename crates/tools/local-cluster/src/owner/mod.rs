@@ -2,9 +2,8 @@
 //!
 //! It knows no node and no command.
 
+pub(crate) mod delegation;
 pub(crate) mod process;
 pub(crate) mod requirements;
 pub(crate) mod sudo;
 pub(crate) mod user_namespace;
-pub(crate) mod delegation;
-

@@ -9,8 +9,8 @@ use host::process::{Identity, LinuxRunner, Runner};
 use rustix::process::{WaitOptions, geteuid, waitpid};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::owner::delegation::{self, DAEMON_GROUP, MOUNT_POINT};
 use crate::layout::Layout;
+use crate::owner::delegation::{self, DAEMON_GROUP, MOUNT_POINT};
 use crate::progress;
 
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -123,7 +123,8 @@ pub async fn run_daemon(
         host::process::session_variables().chain(["TMPDIR".to_owned()]).map(|name| format!("--unset={name}"));
     let environment = std::iter::once("env".to_owned()).chain(unset);
 
-    let mut command = host::process::machines::command_inside(init, environment.chain(shell).chain(arguments));
+    let mut command =
+        host::process::machines::command_inside(init, environment.chain(shell).chain(arguments));
     // Not as arguments, where other users could read a proxy's password.
     command.env.extend(variables.into_iter().map(|(name, value)| (name.into(), value.into())));
     LinuxRunner.run(&command.timeout(Duration::from_secs(60))).await?;

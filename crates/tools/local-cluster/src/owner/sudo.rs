@@ -69,8 +69,9 @@ impl Caller {
 
     fn exec(&self, extra_flag: Option<&str>) -> Result<()> {
         let program = std::env::current_exe().context("cannot find the running executable")?;
-        let mut command =
-            Command::new(&program).args(host::process::hidden_arguments::own()?.into_iter().skip(1)).args(extra_flag);
+        let mut command = Command::new(&program)
+            .args(host::process::hidden_arguments::own()?.into_iter().skip(1))
+            .args(extra_flag);
         let variables: [(&str, OsString); 4] = [
             (MARKER, "1".into()),
             ("HOME", self.home.clone().into()),

@@ -6,14 +6,14 @@ use api_machinery::value_ext::ValueExt;
 use small_code::StableSort;
 
 use crate::connections::addresses::{self, Address};
-use crate::explanation::cause_kind::CauseKind;
+use crate::connections::route::{Route, services_in};
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
 use crate::general::log_lines::mentions;
 use crate::general::logs::Log;
-use crate::connections::route::{Route, services_in};
-use crate::snapshot::MAX_PARTS;
 use crate::general::sources::{self, CONFIG_MAP};
 use crate::general::subject::ContainerSubject;
+use crate::snapshot::MAX_PARTS;
 use crate::text::{Piece, Text};
 
 /// The most addresses of one container that are followed.

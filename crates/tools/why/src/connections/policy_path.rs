@@ -7,14 +7,14 @@ use network_policy::pod::{DNS_NAMESPACE, DNS_PORT, PolicyPod};
 use network_policy::policy::{Connection, Direction, Endpoint, NamespaceLabels, Policy, Protocol};
 use serde_json::{Value, json};
 
-use crate::explanation::advice::{Name, advice};
-use crate::snapshot::evidence::Request;
+use crate::connections::sockets::Port;
 use crate::explanation::Cause;
+use crate::explanation::advice::{Name, advice};
 use crate::explanation::remedy::{self, Effect, Suggestion};
 use crate::explanation::similar::{self, format_labels};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
-use crate::connections::sockets::Port;
 use crate::general::subject::PodSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as};
 use crate::text::Text;
 
 const NAMESPACE_LABEL: &str = "kubernetes.io/metadata.name";

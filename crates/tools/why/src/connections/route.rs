@@ -8,19 +8,19 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
 use crate::connections::addresses::Address;
-use crate::explanation::advice::{Name, advice};
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Reference};
 use crate::connections::policy_path::{self, Peer};
-use crate::explanation::remedy::Effect;
 use crate::connections::service_ports::{self, has_selector, is_headless};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::connections::sockets::{self, Port};
+use crate::explanation::advice::{Name, advice};
+use crate::explanation::remedy::Effect;
+use crate::explanation::similar;
+use crate::explanation::{Cause, Reference};
+use crate::general::changes;
 use crate::general::sources::SERVICE;
 use crate::general::subject::PodSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
-use crate::general::changes;
-use crate::explanation::similar;
 
 /// Stands for any address on the internet when policies are evaluated. Nothing is sent to it.
 const PUBLIC_ADDRESS: [u8; 4] = [203, 0, 113, 1];

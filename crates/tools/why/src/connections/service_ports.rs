@@ -4,15 +4,15 @@ use api_machinery::value_ext::ValueExt;
 use pod_rules::status;
 use serde_json::Value;
 
+use crate::connections::sockets::{self, Port};
+use crate::explanation::Cause;
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::cause_kind::CauseKind;
-use crate::snapshot::evidence::Request;
-use crate::explanation::Cause;
 use crate::explanation::remedy::{self, Effect};
 use crate::explanation::similar;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
-use crate::connections::sockets::{self, Port};
 use crate::general::subject::PodSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
 
 /// The most pods of one Service that are examined. Replicas count as one.

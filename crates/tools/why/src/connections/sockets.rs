@@ -7,12 +7,12 @@ use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::explanation::advice::Name;
-use crate::snapshot::evidence::Request;
 use crate::explanation::Cause;
+use crate::explanation::advice::Name;
 use crate::explanation::similar;
-use crate::snapshot::MAX_PARTS;
 use crate::general::subject::PodSubject;
+use crate::snapshot::MAX_PARTS;
+use crate::snapshot::evidence::Request;
 use crate::text::{Piece, Text};
 
 /// A port with its protocol.

@@ -2,28 +2,27 @@
 //!
 //! This part also owns remedies, and how explanations are printed. It has no rule.
 
-pub(crate) mod similar;
-pub(crate) mod root_causes;
-pub(crate) mod tree;
-pub(crate) mod users;
+pub(crate) mod advice;
+pub(crate) mod cause_kind;
+pub(crate) mod culprit;
 pub(crate) mod diff;
 pub mod hazards;
-pub(crate) mod culprit;
 pub(crate) mod remedy;
-pub(crate) mod cause_kind;
-pub(crate) mod advice;
+pub(crate) mod root_causes;
+pub(crate) mod similar;
+pub(crate) mod tree;
+pub(crate) mod users;
 
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use crate::explanation::advice::Advice;
-use crate::explanation::cause_kind::CauseKind;
-use crate::explanation::culprit::ObjectName;
-pub(crate) use crate::explanation::culprit::object_label;
-use crate::explanation::hazards;
-use crate::explanation::remedy::{self, Command, Effect, Suggestion};
-use crate::text::Text;
+use self::advice::Advice;
+use self::cause_kind::CauseKind;
+use self::culprit::ObjectName;
+pub(crate) use self::culprit::object_label;
+use self::remedy::{Command, Effect, Suggestion};
 use crate::snapshot::unseen::Unseen;
+use crate::text::Text;
 
 /// A longer command is not suggested: nobody could check it before pasting it.
 const MAX_COMMAND_BYTES: usize = 4 << 10;

@@ -6,8 +6,8 @@ use std::fmt::{Display, Formatter, Result};
 use api_machinery::terminal::escape;
 
 use crate::explanation::{Cause, Explanation, Weight, object_label};
-use crate::text::Text;
 use crate::snapshot::unseen::summarize_unseen;
+use crate::text::Text;
 
 /// The most objects that one cause names. The rest are counted.
 const MAX_NAMED_OBJECTS: usize = 3;

@@ -5,8 +5,8 @@ use k8s_openapi::jiff::Timestamp;
 use serde_json::Value;
 use x509_parser::extensions::GeneralName;
 
-use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
 use crate::text::Text;
 
 const DAY: i64 = 24 * 3600;

@@ -7,17 +7,17 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 use small_code::StableSort;
 
-use crate::explanation::diff::{self, FieldChange};
-use crate::snapshot::evidence::Request;
 use crate::explanation::Cause;
+use crate::explanation::diff::{self, FieldChange};
 use crate::explanation::hazards::Hazard;
 use crate::explanation::remedy::{self, Effect, Verb};
 use crate::explanation::similar;
-use crate::snapshot::{ClusterSnapshot, format_seconds};
+use crate::explanation::users::is_component;
 use crate::general::sources::{self, Source};
 use crate::general::subject::ContainerSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, format_seconds};
 use crate::text::{Quoted, Text};
-use crate::explanation::users::is_component;
 
 /// An older change is unlikely to be the cause. Pods notice one of their configuration only when they restart.
 pub const RECENT_SECONDS: i64 = 3600;

@@ -4,8 +4,8 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
 use crate::snapshot::polarity::{FAILURE_WORDS, NEGATIONS, Polarity, Words, names_failure, polarity};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Quoted;

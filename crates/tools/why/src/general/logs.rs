@@ -2,10 +2,10 @@
 
 use api_machinery::untrusted_json;
 
-use crate::snapshot::evidence::Request;
 use crate::explanation::Cause;
 use crate::general::log_lines::{self, Level, Role, mentions, start_of};
 use crate::general::subject::ContainerSubject;
+use crate::snapshot::evidence::Request;
 use crate::text::{Quoted, Text};
 
 /// Enough to reach the message above a long stack trace.

@@ -3,31 +3,30 @@
 //! This part also has what the rules of several kinds read: changes, logs, certificates, and the sources of a pod's
 //! configuration. It knows none of those rules.
 
-pub(crate) mod logs;
-pub(crate) mod log_lines;
-pub(crate) mod changes;
-pub(crate) mod subject;
-pub(crate) mod sources;
-pub(crate) mod certificate;
 pub(crate) mod attempts;
+pub(crate) mod certificate;
+pub(crate) mod changes;
+pub(crate) mod conditions;
 pub(crate) mod lasting_problems;
+pub(crate) mod log_lines;
+pub(crate) mod logs;
 pub(crate) mod references;
 pub(crate) mod schedules;
+pub(crate) mod sources;
+pub(crate) mod subject;
 pub(crate) mod warnings;
-pub(crate) mod conditions;
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use pod_rules::{host_ports, volume_data};
 use serde_json::{Value, json};
 
+use self::conditions::group_of;
 use crate::explanation::cause_kind::CauseKind;
-use crate::general::conditions::{self, group_of};
 use crate::explanation::{Cause, quotes};
 use crate::snapshot::polarity::names_failure;
 use crate::snapshot::{ClusterSnapshot, owned_by};
 use crate::text::Quoted;
-use crate::general::{references, schedules, warnings};
 
 /// The conditions from which `pods` derives a pod's state.
 const POD_CONDITIONS: [&str; 7] = [

@@ -4,11 +4,11 @@ use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, names};
 use serde_json::Value;
 
+use crate::explanation::{Cause, Reference};
 use crate::general::attempts;
 use crate::general::conditions::{condition, group_of};
-use crate::explanation::{Cause, Reference};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::general::sources::{self, CONFIG_MAP, Kind, SECRET, SERVICE, SERVICE_ACCOUNT};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 /// Deeper fields are mostly patterns and patches for other objects.
 const MAX_DEPTH: usize = 4;

@@ -7,11 +7,11 @@ use k8s_openapi::jiff::Timestamp;
 use k8s_openapi::jiff::tz::TimeZone;
 use serde_json::Value;
 
+use crate::explanation::Cause;
 use crate::explanation::cause_kind::CauseKind;
 use crate::general::conditions::{condition, group_of};
-use crate::snapshot::edits::last_edit;
-use crate::explanation::Cause;
 use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::edits::last_edit;
 
 /// How late the CronJob controller may be.
 const CRON_JOB_GRACE_SECONDS: i64 = 60;

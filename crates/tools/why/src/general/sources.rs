@@ -9,9 +9,9 @@ use serde_json::Value;
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Reference};
 use crate::explanation::similar;
+use crate::explanation::{Cause, Reference};
+use crate::snapshot::evidence::Request;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
 

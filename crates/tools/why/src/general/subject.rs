@@ -6,11 +6,11 @@ use k8s_openapi::api::core::v1::{Event, Pod};
 use serde_json::{Value, json};
 
 use crate::explanation::Cause;
+use crate::explanation::hazards;
 use crate::explanation::remedy::{self, Effect, Suggestion, Verb};
+use crate::general::sources;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
-use crate::explanation::hazards;
-use crate::general::sources;
 
 /// An application may take so many seconds to begin serving before that counts as a problem.
 pub const START_SECONDS: i64 = 20;

@@ -10,15 +10,15 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 use crate::explanation::cause_kind::CauseKind;
+use crate::explanation::culprit;
+use crate::explanation::{Cause, quotes};
 use crate::general::conditions::group_of;
+use crate::general::lasting_problems;
 use crate::snapshot::edits::last_edit;
 use crate::snapshot::event_log::subject_uid;
-use crate::explanation::{Cause, quotes};
 use crate::snapshot::node_state::DISK_PRESSURE;
 use crate::snapshot::polarity::{Polarity, polarity};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, event_time};
-use crate::explanation::culprit;
-use crate::general::lasting_problems;
 
 /// For so long a warning is a problem, and then a note. Recorders repeat one at least every five minutes, and one repetition
 /// may be lost.

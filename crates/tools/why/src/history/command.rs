@@ -13,8 +13,8 @@ use super::{contents, forget, revert, text};
 use crate::explanation::diff;
 use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::last_day::{self, Detail, LastDay};
-use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::ObjectQuery;
+use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
 use crate::snapshot::requests::Error;
 
 /// What the versions of one object may take once they are decoded. Its author decides how many there are, and how large.

@@ -358,6 +358,8 @@ fn pick_metadata(object: &Value, fields: &[&str]) -> Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
+    use pod_rules::volume_status;
+
     use super::*;
     use serde_json::json;
 

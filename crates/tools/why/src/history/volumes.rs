@@ -17,9 +17,9 @@ use tokio::time::Instant;
 use super::bindings::{self, ANNOTATIONS, PVC_BINDING_ANNOTATIONS, RECREATED_FROM};
 use super::target::{Target, quote_refusal, read_optional, status_code};
 use super::timeline::Entry;
-use crate::volumes::backup_state::{self, Restorable};
 use crate::explanation::hazards;
 use crate::query::reader::ResourcePath;
+use crate::volumes::backup_state::{self, Restorable};
 
 /// A new PVC has had no other request.
 const REQUEST_ID: &str = "revert";

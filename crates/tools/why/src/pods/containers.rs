@@ -5,18 +5,18 @@ use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::Event;
 use serde_json::Value;
 
-use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::Cause;
-use crate::pods::log_causes::{causes_from_log, hidden_failures};
+use crate::explanation::cause_kind::CauseKind;
+use crate::explanation::remedy::Effect;
 use crate::general::log_lines::mentions;
 use crate::general::logs::{Failure, Log, Part};
-use crate::pods::probes::Probe;
-use crate::explanation::remedy::Effect;
-use crate::snapshot::{event_text, format_seconds, uses_pvc};
 use crate::general::subject::ContainerSubject;
-use crate::text::{Quoted, Text};
 use crate::general::{changes, sources};
+use crate::pods::log_causes::{causes_from_log, hidden_failures};
+use crate::pods::probes::Probe;
 use crate::pods::{devices, hints, images, nodes, oom_kills};
+use crate::snapshot::{event_text, format_seconds, uses_pvc};
+use crate::text::{Quoted, Text};
 
 /// An init container that runs for longer is probably stuck.
 const MAX_INIT_SECONDS: i64 = 600;
@@ -460,7 +460,10 @@ fn init_cause(container: &ContainerSubject<'_>, seconds: i64) -> Cause {
     let is_alone =
         container.pod.containers().iter().filter(|other| other.running_seconds().is_some()).count() == 1;
     let is_server = is_alone
-        && crate::connections::sockets::listening(container.pod).iter().flatten().any(|(_, port)| port.protocol == "TCP");
+        && crate::connections::sockets::listening(container.pod)
+            .iter()
+            .flatten()
+            .any(|(_, port)| port.protocol == "TCP");
     if is_endless || is_server {
         because.push(
             Cause::new("its command never exits")

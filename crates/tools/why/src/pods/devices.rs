@@ -6,11 +6,11 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::Cause;
-use crate::pods::file_errors::named_paths;
 use crate::general::log_lines::mentions;
 use crate::general::logs::Failure;
-use crate::snapshot::event_text;
 use crate::general::subject::ContainerSubject;
+use crate::pods::file_errors::named_paths;
+use crate::snapshot::event_text;
 
 /// What every container has below /dev. An error about one of these is not about a device of the node.
 const STANDARD_ENTRIES: [&str; 16] = [

@@ -7,19 +7,19 @@ use pod_rules::volumes;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
+use crate::connections::dependencies;
+use crate::explanation::Cause;
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::cause_kind::CauseKind;
-use crate::snapshot::evidence::Request;
-use crate::explanation::Cause;
+use crate::explanation::remedy::Effect;
+use crate::explanation::similar;
 use crate::general::log_lines::mentions;
 use crate::general::logs::Failure;
-use crate::explanation::remedy::Effect;
-use crate::snapshot::MAX_PARTS;
-use crate::general::subject::ContainerSubject;
-use crate::text::Text;
-use crate::connections::dependencies;
-use crate::explanation::similar;
 use crate::general::sources;
+use crate::general::subject::ContainerSubject;
+use crate::snapshot::MAX_PARTS;
+use crate::snapshot::evidence::Request;
+use crate::text::Text;
 
 /// The most paths of one error that are tried.
 const MAX_PATHS: usize = 8;

@@ -1,15 +1,15 @@
 //! Relates the error of a container to the part of its spec that causes it.
 
-use crate::explanation::cause_kind::CauseKind;
+use crate::connections::sockets;
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
+use crate::explanation::similar;
 use crate::general::log_lines::{mentions, start_of};
 use crate::general::logs::Failure;
-use crate::snapshot::uses_pvc;
 use crate::general::subject::ContainerSubject;
-use crate::text::Quoted;
 use crate::pods::{devices, file_errors, permissions, variables};
-use crate::explanation::similar;
-use crate::connections::sockets;
+use crate::snapshot::uses_pvc;
+use crate::text::Quoted;
 
 const SHELLS: [&str; 5] = ["sh", "bash", "ash", "dash", "zsh"];
 

@@ -7,13 +7,13 @@ use serde_json::{Value, json};
 use crate::explanation::advice::Advice;
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::explanation::{Cause, Reference};
-use crate::general::log_lines::mentions;
 use crate::explanation::remedy::Effect;
 use crate::explanation::similar;
-use crate::snapshot::MAX_PARTS;
+use crate::explanation::{Cause, Reference};
+use crate::general::log_lines::mentions;
 use crate::general::sources::SECRET;
 use crate::general::subject::{ContainerSubject, PodSubject};
+use crate::snapshot::MAX_PARTS;
 use crate::text::Quoted;
 
 /// The kubelet's waiting reasons for a missing image.

@@ -2,21 +2,21 @@
 //!
 //! This part also owns the rules for containers, scheduling and nodes. It does not know what owns a pod.
 
-pub(crate) mod pvcs;
-pub(crate) mod nodes;
-pub(crate) mod resource_claims;
-pub(crate) mod scheduling;
-pub(crate) mod runtime_socket;
-pub(crate) mod variables;
-pub(crate) mod probes;
-pub(crate) mod permissions;
-pub(crate) mod oom_kills;
-pub(crate) mod log_causes;
-pub(crate) mod images;
-pub(crate) mod file_errors;
-pub(crate) mod devices;
-pub(crate) mod hints;
 pub(crate) mod containers;
+pub(crate) mod devices;
+pub(crate) mod file_errors;
+pub(crate) mod hints;
+pub(crate) mod images;
+pub(crate) mod log_causes;
+pub(crate) mod nodes;
+pub(crate) mod oom_kills;
+pub(crate) mod permissions;
+pub(crate) mod probes;
+pub(crate) mod pvcs;
+pub(crate) mod resource_claims;
+pub(crate) mod runtime_socket;
+pub(crate) mod scheduling;
+pub(crate) mod variables;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,14 +27,13 @@ use pod_rules::status;
 
 use crate::explanation::culprit::{self, ObjectName};
 use crate::explanation::{Cause, Diagnosis, merge_causes};
-use crate::volumes::local_volumes::{disk, stranded};
 use crate::general::log_lines::mentions;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::general::subject::PodSubject;
-use crate::text::{Quoted, Text};
-use crate::pods::{containers, nodes, oom_kills, runtime_socket, scheduling};
 use crate::general::{self, sources, warnings};
 use crate::snapshot::node_state;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
+use crate::text::{Quoted, Text};
+use crate::volumes::local_volumes::{disk, stranded};
 use crate::volumes::pod_volumes;
 
 /// A pod that has not started by then is stuck, even if nothing reports an error.

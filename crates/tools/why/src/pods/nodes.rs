@@ -6,12 +6,14 @@ use serde_json::Value;
 
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::{self, ObjectName};
-use crate::explanation::{Cause, Diagnosis};
-use crate::volumes::local_volumes::disk;
-use crate::snapshot::node_state::{DISK_PRESSURE, is_cordoned, is_of_local_cluster, problem_conditions, readiness};
 use crate::explanation::similar::is_similar;
+use crate::explanation::{Cause, Diagnosis};
+use crate::snapshot::node_state::{
+    DISK_PRESSURE, is_cordoned, is_of_local_cluster, problem_conditions, readiness,
+};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, node_named};
 use crate::text::Quoted;
+use crate::volumes::local_volumes::disk;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, node: &Node) -> Diagnosis {
     let mut causes = problems(snapshot, node);

@@ -9,12 +9,12 @@ use pod_rules::status;
 use serde_json::Value;
 
 use crate::explanation::cause_kind::CauseKind;
-use crate::snapshot::event_log::subject_uid;
 use crate::explanation::{Cause, has_kind};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 use crate::general::subject::PodSubject;
-use crate::text::Text;
 use crate::general::warnings::count;
+use crate::snapshot::event_log::subject_uid;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
+use crate::text::Text;
 
 pub const FIX: &str = "Raise resources.limits.memory, or reduce its memory use.";
 const REASON: &str = "OOMKilled";

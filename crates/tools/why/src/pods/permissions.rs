@@ -4,14 +4,14 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::advice::{Name, advice};
-use crate::snapshot::evidence::Request;
+use crate::explanation::similar;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM};
 use crate::general::log_lines::mentions;
 use crate::general::logs::Failure;
-use crate::explanation::similar;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::general::sources::{self, Kind, SERVICE_ACCOUNT};
 use crate::general::subject::ContainerSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::text::Text;
 
 const ROLE: Kind = Kind { name: "Role", resource: "rbac.authorization.k8s.io/v1/roles" };

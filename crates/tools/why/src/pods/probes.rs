@@ -4,15 +4,15 @@ use api_machinery::quantity::Quantity;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
-use crate::explanation::advice::advice;
-use crate::explanation::Cause;
-use crate::general::log_lines::mentions;
-use crate::explanation::remedy::Effect;
+use crate::connections::service_ports;
 use crate::connections::sockets::{self, Port};
+use crate::explanation::Cause;
+use crate::explanation::advice::advice;
+use crate::explanation::remedy::Effect;
+use crate::explanation::similar;
+use crate::general::log_lines::mentions;
 use crate::general::subject::{ContainerSubject, START_SECONDS};
 use crate::text::Text;
-use crate::connections::service_ports;
-use crate::explanation::similar;
 
 const KINDS: [&str; 3] = ["Startup", "Liveness", "Readiness"];
 /// With so little CPU, a slow response is no surprise.

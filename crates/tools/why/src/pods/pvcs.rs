@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use pod_rules::{status, volumes};
 
 use crate::explanation::{Cause, Diagnosis, Reference};
+use crate::pods;
 use crate::snapshot::{ClusterSnapshot, event_text, uses_pvc};
 use crate::text::Quoted;
 use crate::volumes::{local_volumes, pod_volumes};
-use crate::pods;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, claim: &PersistentVolumeClaim) -> Diagnosis {
     if let Some(diagnosis) = pod_volumes::diagnose_pvc(snapshot, claim) {

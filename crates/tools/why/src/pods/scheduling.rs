@@ -13,15 +13,15 @@ use scheduler::pod_info::PendingPod;
 use scheduler::profile::{NAME, Profile};
 use scheduler::reject::{PodConflict, Reject};
 
-use crate::explanation::{Cause, merge_causes};
-use crate::volumes::local_volumes::stranded;
 use crate::explanation::remedy::{self, Effect, Verb};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
+use crate::explanation::{Cause, merge_causes};
 use crate::general::subject::PodSubject;
-use crate::text::{Quoted, Text};
 use crate::pods::{nodes, resource_claims};
-use crate::volumes::pod_volumes;
 use crate::snapshot::scheduler_cache;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_bytes};
+use crate::text::{Quoted, Text};
+use crate::volumes::local_volumes::stranded;
+use crate::volumes::pod_volumes;
 
 /// A queue may hold a pod back for a good while.
 const MAX_GATED_SECONDS: i64 = 3600;

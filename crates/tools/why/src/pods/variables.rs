@@ -3,17 +3,17 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::json;
 
-use crate::explanation::cause_kind::CauseKind;
+use crate::connections::dependencies;
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
+use crate::explanation::remedy::Effect;
+use crate::explanation::similar;
 use crate::general::log_lines::{self, mentions};
 use crate::general::logs::Failure;
-use crate::explanation::remedy::Effect;
-use crate::snapshot::MAX_PARTS;
 use crate::general::sources::{self, SECRET};
 use crate::general::subject::ContainerSubject;
+use crate::snapshot::MAX_PARTS;
 use crate::text::Text;
-use crate::connections::dependencies;
-use crate::explanation::similar;
 
 /// Parts of an error about an environment variable that is not set.
 const UNSET_VARIABLE: [&str; 12] = [

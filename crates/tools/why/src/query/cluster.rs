@@ -12,15 +12,15 @@ use kube::Client;
 use serde_json::Value;
 
 use crate::explanation::cause_kind::CauseKind;
-use crate::general::certificate::{self, Notice};
-use crate::snapshot::evidence::Request;
 use crate::explanation::{Cause, Explanation, PROBLEM};
+use crate::general::certificate::{self, Notice};
 use crate::general::lasting_problems::{self, LastingProblem};
 use crate::query::reader;
-use crate::snapshot::requests::{self, Error};
 use crate::snapshot::ClusterSnapshot;
-use crate::text::{Quoted, Text};
+use crate::snapshot::evidence::Request;
+use crate::snapshot::requests::{self, Error};
 use crate::snapshot::unseen::Unseen;
+use crate::text::{Quoted, Text};
 
 const NODE_LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 /// The start of the line of the store's health check, whatever the store is.

@@ -8,14 +8,14 @@ use futures::future::BoxFuture;
 use kube::Client;
 use serde_json::Value;
 
-use crate::explanation::culprit::ObjectName;
 use crate::explanation::Explanation;
+use crate::explanation::culprit::ObjectName;
 use crate::query::follow::Follower;
-use crate::snapshot::metering::metered;
 use crate::query::other_kinds::{self, Extent};
 use crate::query::{self, CLUSTER_SCOPED, MAX_OTHER_BYTES_IN_SERVER};
-use crate::snapshot::requests::Error;
 use crate::query::{cluster, reader};
+use crate::snapshot::metering::metered;
+use crate::snapshot::requests::Error;
 
 /// The kinds without which an examination fails.
 const ALWAYS_LISTED: &str = "CronJob DaemonSet Deployment Job Namespace Node PersistentVolume PersistentVolumeClaim Pod \

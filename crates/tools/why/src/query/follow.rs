@@ -15,16 +15,16 @@ use tokio::time::Instant;
 
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::snapshot::evidence::Evidence;
-use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
-use crate::rules::pruning::{self, MAX_EXPLANATION_BYTES};
-use crate::query::reader::{self, BuiltInResource, ResourcePath};
 use crate::explanation::remedy::{self, Effect, Verb};
-use crate::snapshot::requests::{self, Error};
+use crate::explanation::{Cause, Explanation, Reference, merge_causes, object_label, replace_placeholders};
+use crate::query::reader::{self, BuiltInResource, ResourcePath};
+use crate::rules::pruning::{self, MAX_EXPLANATION_BYTES};
+use crate::rules::{self, generic};
 use crate::snapshot::ClusterSnapshot;
-use crate::text::Quoted;
+use crate::snapshot::evidence::Evidence;
+use crate::snapshot::requests::{self, Error};
 use crate::snapshot::unseen::Unseen;
-use crate::rules::{generic, self};
+use crate::text::Quoted;
 
 /// The most references in one chain.
 const MAX_DEPTH: usize = 6;

@@ -2,14 +2,14 @@
 //!
 //! This part reads snapshots, applies the rules, and follows causes from one snapshot to the next. It prints nothing.
 
-pub(crate) mod last_known;
-pub(crate) mod survey;
-pub(crate) mod reach;
-pub(crate) mod examination;
 pub(crate) mod cluster;
-pub(crate) mod other_kinds;
+pub(crate) mod examination;
 pub(crate) mod follow;
+pub(crate) mod last_known;
+pub(crate) mod other_kinds;
+pub(crate) mod reach;
 pub(crate) mod reader;
+pub(crate) mod survey;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,23 +23,22 @@ use pod_rules::status;
 use serde_json::Value;
 use small_code::{CollectBTree, StableSort};
 
+use self::follow::Follower;
+use self::last_known::LastKnownReader;
+use self::other_kinds::{Extent, SILENCE_ANNOTATION};
+use self::reader::{BuiltInResource, WORKLOADS, read_collection, read_collections};
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::explanation::{Cause, Explanation, PROBLEM, has_kind};
-use crate::query::follow::Follower;
-use crate::query::last_known::LastKnownReader;
-use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
-use crate::query::other_kinds::{Extent, SILENCE_ANNOTATION};
-use crate::query::reader::{self, BuiltInResource, WORKLOADS, read_collection, read_collections};
-use crate::snapshot::requests::{self, Error};
-use crate::snapshot::ClusterSnapshot;
-use crate::snapshot::unseen::Unseen;
-use crate::general::attempts;
-use crate::query::{cluster, other_kinds};
 use crate::explanation::hazards;
-use crate::workloads::helm_releases;
-use crate::snapshot::node_state;
+use crate::explanation::{Cause, Explanation, PROBLEM, has_kind};
+use crate::general::attempts;
 use crate::rules::pruning;
+use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
+use crate::snapshot::node_state;
+use crate::snapshot::requests::{self, Error};
+use crate::snapshot::unseen::Unseen;
+use crate::workloads::helm_releases;
 
 /// With the workloads, the resources without which a list of problems fails.
 const REQUIRED: [BuiltInResource; 6] = [

@@ -13,12 +13,12 @@ use kube::Client;
 use serde_json::{Value, json};
 use small_code::CollectBTree;
 
-use crate::snapshot::event_log::{subject_key, subject_uid};
-use crate::query::reader::{self, BuiltInResource, ListableResource};
-use crate::snapshot::requests::{self, Error};
-use crate::snapshot::unseen::Unseen;
 use crate::explanation::similar;
 use crate::general::warnings;
+use crate::query::reader::{self, BuiltInResource, ListableResource};
+use crate::snapshot::event_log::{subject_key, subject_uid};
+use crate::snapshot::requests::{self, Error};
+use crate::snapshot::unseen::Unseen;
 
 /// On an object or a namespace, it keeps their problems from being sent as notifications.
 pub const SILENCE_ANNOTATION: &str = "skiff.dev/silence";

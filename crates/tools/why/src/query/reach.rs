@@ -9,25 +9,25 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 use crate::connections::addresses::Address;
+use crate::connections::route::Route;
+use crate::connections::sockets::{self, Port};
 use crate::explanation::cause_kind::CauseKind;
-use crate::snapshot::evidence::Request;
 use crate::explanation::{Cause, Explanation, Reference};
+use crate::general::subject::PodSubject;
+use crate::pods::nodes;
 use crate::query::follow::Follower;
 use crate::query::last_known::LastKnownReader;
-use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
 use crate::query::{ObjectQuery, read_object};
-use crate::snapshot::requests::Error;
-use crate::connections::route::Route;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, node_named};
-use crate::connections::sockets::{self, Port};
-use crate::general::subject::PodSubject;
-use crate::text::Text;
-use crate::snapshot::unseen::Unseen;
 use crate::query::{cluster, reader};
+use crate::rules::{self, pruning, refusals};
 use crate::services::{gateways, ingresses, tls};
+use crate::snapshot::evidence::Request;
+use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};
 use crate::snapshot::node_state;
-use crate::pods::nodes;
-use crate::rules::{pruning, refusals, self};
+use crate::snapshot::requests::Error;
+use crate::snapshot::unseen::Unseen;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, node_named};
+use crate::text::Text;
 
 const FOREIGN_POLICIES: [(&str, &str); 4] = [
     ("Cilium", "cilium.io/v2/ciliumnetworkpolicies"),

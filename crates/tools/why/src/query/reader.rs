@@ -15,13 +15,13 @@ use kube::core::discovery::v2::{APIGroupDiscovery, APIResourceDiscovery, APIVers
 use pod_rules::status;
 use serde_json::Value;
 
+use crate::pods::resource_claims::may_need_devices;
 use crate::snapshot::edits;
 use crate::snapshot::evidence::Evidence;
 use crate::snapshot::requests::{Error, read};
-use crate::pods::resource_claims::may_need_devices;
+use crate::snapshot::unseen::Unseen;
 use crate::snapshot::{ClusterSnapshot, DraView, NetworkView};
 use crate::text::Text;
-use crate::snapshot::unseen::Unseen;
 
 /// The URL path of a resource, with `{}` in place of the namespace segment.
 #[derive(Clone)]

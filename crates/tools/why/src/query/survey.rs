@@ -6,11 +6,11 @@ use kube::Client;
 use serde_json::Value;
 
 use crate::connections::dependencies::{self, AddressOrigin};
-use crate::explanation::{Cause, Explanation};
-use crate::query::follow::Follower;
 use crate::connections::route::Route;
-use crate::snapshot::ClusterSnapshot;
+use crate::explanation::{Cause, Explanation};
 use crate::general::subject::PodSubject;
+use crate::query::follow::Follower;
+use crate::snapshot::ClusterSnapshot;
 
 /// Explains any number of objects of a copy that does not change meanwhile.
 pub struct Survey<'a>(Follower<'a>);

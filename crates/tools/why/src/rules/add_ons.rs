@@ -5,9 +5,9 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::explanation::{Cause, Reference};
 use crate::general::conditions::{condition, failing_condition};
 use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Reference};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text};
 use crate::text::Quoted;
 

@@ -3,11 +3,11 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::general::conditions::{condition, group_of};
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
-use crate::snapshot::ClusterSnapshot;
+use crate::general::conditions::{condition, group_of};
 use crate::rules::add_ons;
 use crate::services::tls;
+use crate::snapshot::ClusterSnapshot;
 
 /// `dependents` are the problems of what it owns.
 pub fn diagnose(snapshot: &ClusterSnapshot, object: &Value, dependents: Vec<Cause>) -> Diagnosis {

@@ -2,27 +2,26 @@
 //!
 //! Like all parts before it, this one sends no request: it sees only the snapshot.
 
-pub(crate) mod pruning;
-pub(crate) mod refusals;
 pub(crate) mod add_ons;
 pub(crate) mod generic;
+pub(crate) mod pruning;
+pub(crate) mod refusals;
 
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::general::conditions::group_of;
+use crate::connections::network_policies;
 use crate::explanation::{
     Cause, Diagnosis, Explanation, NO_PROBLEM, PROBLEM, merge_causes, replace_placeholders,
 };
+use crate::general::conditions::group_of;
+use crate::general::{self, attempts};
+use crate::pods::{self, nodes, oom_kills, permissions, pvcs};
+use crate::services::{self, gateways, ingresses};
 use crate::snapshot::{self, ClusterSnapshot};
 use crate::text::Text;
-use crate::general::{attempts, self};
-use crate::workloads::{autoscalers, deletion, helm_charts, helm_releases, jobs, suspects, self};
-use crate::services::{gateways, ingresses, self};
-use crate::rules::{generic, pruning, refusals};
-use crate::connections::network_policies;
-use crate::pods::{nodes, oom_kills, permissions, self, pvcs};
+use crate::workloads::{self, autoscalers, deletion, helm_charts, helm_releases, jobs, suspects};
 
 /// How many levels of owned objects are explained. Owner references may form a cycle.
 const MAX_OWNER_DEPTH: usize = 3;

@@ -8,12 +8,12 @@ use api_machinery::value_ext::ValueExt;
 use pod_rules::labels::{self, Labels};
 use serde_json::{Value, json};
 
-use crate::explanation::cause_kind::CauseKind;
-use crate::general::certificate;
-use crate::snapshot::evidence::Request;
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::remedy::{self, Action, Effect, Verb};
+use crate::general::certificate;
 use crate::snapshot::ClusterSnapshot;
+use crate::snapshot::evidence::Request;
 use crate::text::Text;
 
 const API_VERSION: &str = "admissionregistration.k8s.io/v1";

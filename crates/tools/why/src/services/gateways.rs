@@ -5,13 +5,13 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use crate::explanation::advice::{Name, advice};
-use crate::general::conditions::failing_condition;
-use crate::snapshot::evidence::Request;
 use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
-use crate::services::ingresses::{self, Backend};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::general::conditions::failing_condition;
 use crate::general::sources::{self, Kind, SECRET, SERVICE};
+use crate::services::ingresses::{self, Backend};
 use crate::services::tls;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 pub const GROUP: &str = "gateway.networking.k8s.io";
 pub const HTTP_ROUTES: &str = "gateway.networking.k8s.io/v1/httproutes";

@@ -4,20 +4,20 @@ use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
 
+use crate::connections::policy_path::{self, Peer};
+use crate::connections::service_ports;
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Diagnosis};
-use crate::connections::policy_path::{self, Peer};
 use crate::explanation::remedy::{self, Effect};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
+use crate::explanation::similar;
+use crate::explanation::{Cause, Diagnosis};
 use crate::general::sources::{self, Kind, SECRET, SERVICE};
 use crate::general::subject::PodSubject;
-use crate::services::tls::{matches_host, secret_causes};
-use crate::connections::service_ports;
 use crate::services;
-use crate::explanation::similar;
+use crate::services::tls::{matches_host, secret_causes};
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 const CLASS: Kind = Kind { name: "IngressClass", resource: "networking.k8s.io/v1/ingressclasses" };
 /// Nothing in the API leads from an IngressClass to its pods, so only well-known controllers are found.

@@ -2,10 +2,10 @@
 //!
 //! This part also owns Ingresses, Gateways and their certificates. It leaves the health of backends to `pods` and `workloads`.
 
-pub(crate) mod tls;
 pub(crate) mod gateways;
 pub(crate) mod ingresses;
 pub(crate) mod selectors;
+pub(crate) mod tls;
 
 use api_client::api::to_json_value;
 use api_machinery::value_ext::ValueExt;
@@ -15,18 +15,17 @@ use pod_rules::{host_ports, status};
 use serde_json::{Value, json};
 
 use crate::Quoted;
-use crate::explanation::advice::{Name, advice};
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::connections::policy_path::{self, stable_labels};
-use crate::explanation::remedy::{self, Effect};
 use crate::connections::service_ports::{self, has_selector, is_headless};
-use crate::explanation::similar::{self, format_labels};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, service_of_slice};
 use crate::connections::sockets::Port;
+use crate::explanation::advice::{Name, advice};
+use crate::explanation::remedy::{self, Effect};
+use crate::explanation::similar::{self, format_labels};
+use crate::explanation::{Cause, Diagnosis, Reference};
 use crate::general::subject::PodSubject;
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, service_of_slice};
 use crate::{pods, workloads};
-use crate::services::selectors;
 
 pub fn diagnose(snapshot: &ClusterSnapshot, service: &Value) -> Diagnosis {
     let (state, mut causes) = diagnose_port(snapshot, service, None);

@@ -6,8 +6,8 @@ use pod_rules::status;
 use serde_json::{Map, Value, json};
 
 use crate::explanation::similar;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 use crate::general::subject::PodSubject;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 /// The last parts of the label keys that say which application a pod is, and not which of its variants.
 const IDENTITY_KEYS: [&str; 6] = ["app", "component", "instance", "k8s-app", "name", "run"];

@@ -4,17 +4,17 @@ use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
+use crate::connections::service_ports;
 use crate::explanation::cause_kind::CauseKind;
+use crate::explanation::culprit::ObjectName;
+use crate::explanation::remedy::{self, Effect, Verb};
+use crate::explanation::{Cause, PROBLEM, merge_causes};
 use crate::general::certificate::{self, Certificate, Notice};
 use crate::general::conditions::{self, group_of};
-use crate::explanation::culprit::ObjectName;
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, PROBLEM, merge_causes};
-use crate::explanation::remedy::{self, Effect, Verb};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
-use crate::general::sources::{self, SECRET, SERVICE};
 use crate::general::schedules;
-use crate::connections::service_ports;
+use crate::general::sources::{self, SECRET, SERVICE};
+use crate::snapshot::evidence::Request;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 /// Somebody may have to order a site's certificate.
 const SITE_NOTICE_DAYS: i64 = 15;

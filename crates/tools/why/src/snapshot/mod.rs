@@ -4,14 +4,14 @@
 //! nothing.
 
 pub(crate) mod edits;
-pub(crate) mod scheduler_cache;
-pub(crate) mod node_state;
-pub(crate) mod polarity;
 pub(crate) mod event_log;
 pub(crate) mod evidence;
-pub(crate) mod unseen;
-pub(crate) mod requests;
 pub(crate) mod metering;
+pub(crate) mod node_state;
+pub(crate) mod polarity;
+pub(crate) mod requests;
+pub(crate) mod scheduler_cache;
+pub(crate) mod unseen;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,11 +36,10 @@ use pod_rules::{status, volumes};
 use scheduler::cache::SchedulerCache;
 use serde_json::Value;
 
-use crate::snapshot::event_log::EventLog;
-use crate::snapshot::evidence::Evidence;
-use crate::snapshot::node_state;
+use self::event_log::EventLog;
+use self::evidence::Evidence;
+use self::unseen::Unseen;
 use crate::text::{Quoted, Text};
-use crate::snapshot::unseen::Unseen;
 
 /// The most containers, ports, paths or references of one object that are examined. Rules compare them with each other,
 /// and also run in the API server.

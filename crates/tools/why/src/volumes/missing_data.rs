@@ -8,11 +8,11 @@ use pod_rules::volume_data::{self, ACCEPT_EMPTY, Loss, Report};
 use pod_rules::volume_status::{self, Action};
 
 use crate::explanation::advice::Advice;
-use crate::explanation::{Cause, Diagnosis};
-use crate::volumes::local_volumes::backups::{self, Offer};
 use crate::explanation::remedy::Effect;
+use crate::explanation::{Cause, Diagnosis};
 use crate::snapshot::{ClusterSnapshot, uses_pvc};
 use crate::text::Quoted;
+use crate::volumes::local_volumes::backups::{self, Offer};
 
 pub const STATE: &str = "lacks its data";
 

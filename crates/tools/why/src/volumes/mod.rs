@@ -2,8 +2,7 @@
 //!
 //! They do not explain the pods that use a volume.
 
-pub(crate) mod pod_volumes;
-pub(crate) mod missing_data;
-pub(crate) mod local_volumes;
 pub mod backup_state;
-
+pub(crate) mod local_volumes;
+pub(crate) mod missing_data;
+pub(crate) mod pod_volumes;

@@ -9,11 +9,11 @@ use serde_json::json;
 
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::culprit::ObjectName;
+use crate::explanation::remedy::Effect;
 use crate::explanation::{Cause, Diagnosis, Reference, merge_causes};
 use crate::general::log_lines::mentions;
-use crate::explanation::remedy::Effect;
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, pvc_named, uses_pvc};
 use crate::general::sources::PVC;
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, event_text, pvc_named, uses_pvc};
 use crate::text::Text;
 use crate::volumes::{local_volumes, missing_data};
 

@@ -3,9 +3,9 @@
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
-use crate::general::conditions::failing_condition;
-use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
 use crate::explanation::similar;
+use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM, Reference};
+use crate::general::conditions::failing_condition;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS};
 
 /// The first metrics of a pod take about this long.

@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::{self, ObjectName};
-use crate::explanation::{Cause, Reference, merge_causes};
-use crate::workloads::helm_charts;
-use crate::volumes::local_volumes::stranded;
 use crate::explanation::remedy::{self, Effect};
+use crate::explanation::{Cause, Reference, merge_causes};
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, decode_as, uses_pvc};
 use crate::text::Quoted;
+use crate::volumes::local_volumes::stranded;
+use crate::workloads::helm_charts;
 
 /// A deletion that takes longer is stuck, even if no reason is known.
 const MAX_CLEANUP_SECONDS: i64 = 300;

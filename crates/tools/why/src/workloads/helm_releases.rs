@@ -7,14 +7,14 @@ use kube::Client;
 use serde_json::Value;
 
 use crate::explanation::cause_kind::CauseKind;
-use crate::snapshot::edits::last_edit;
-use crate::snapshot::evidence::Request;
-use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM};
 use crate::explanation::hazards::is_helm_record;
 use crate::explanation::remedy::Effect;
+use crate::explanation::{Cause, Diagnosis, NO_PROBLEM, PROBLEM};
+use crate::snapshot::edits::last_edit;
+use crate::snapshot::evidence::Request;
 use crate::snapshot::requests;
-use crate::snapshot::{ClusterSnapshot, format_seconds};
 use crate::snapshot::unseen::Unseen;
+use crate::snapshot::{ClusterSnapshot, format_seconds};
 
 /// Helm's default `--timeout`. Until then it may well be at work.
 const HELM_TIMEOUT_SECONDS: i64 = 300;

@@ -11,16 +11,16 @@ use small_code::StableSort;
 
 use crate::explanation::advice::advice;
 use crate::explanation::cause_kind::CauseKind;
-use crate::general::conditions::condition;
-use crate::explanation::{Cause, Diagnosis};
-use crate::general::log_lines::mentions;
 use crate::explanation::remedy::{self, Effect};
-use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
+use crate::explanation::{Cause, Diagnosis};
+use crate::general::conditions::condition;
+use crate::general::log_lines::mentions;
 use crate::general::subject::{PodSubject, START_SECONDS};
+use crate::general::{schedules, sources};
+use crate::pods;
+use crate::snapshot::{ClusterSnapshot, event_text, format_seconds, owned_by};
 use crate::text::Quoted;
 use crate::workloads::{self, number_at};
-use crate::pods;
-use crate::general::{schedules, sources};
 
 /// So many failed pods of a Job are no problem yet, if it tries again.
 const TOLERATED_FAILURES: i64 = 2;

@@ -2,13 +2,13 @@
 //!
 //! This part also owns Jobs, autoscalers, Helm releases, stuck deletions, and which change to suspect. It knows no Service.
 
-pub(crate) mod suspects;
-pub(crate) mod helm_releases;
-pub(crate) mod helm_charts;
-pub(crate) mod deletion;
-pub(crate) mod autoscalers;
-pub(crate) mod jobs;
 pub(crate) mod admission;
+pub(crate) mod autoscalers;
+pub(crate) mod deletion;
+pub(crate) mod helm_charts;
+pub(crate) mod helm_releases;
+pub(crate) mod jobs;
+pub(crate) mod suspects;
 
 use std::sync::Arc;
 
@@ -19,19 +19,18 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::{labels, status};
 use serde_json::{Value, json};
 
-use crate::general::conditions::condition;
+use crate::connections::policy_path;
 use crate::explanation::culprit::ObjectName;
-use crate::explanation::{Cause, Diagnosis, merge_causes};
 use crate::explanation::remedy::{self, Effect, Verb};
-use crate::snapshot::ClusterSnapshot;
+use crate::explanation::similar;
+use crate::explanation::{Cause, Diagnosis, merge_causes};
+use crate::general::conditions::condition;
 use crate::general::sources::{self, SERVICE};
 use crate::general::subject::PodSubject;
-use crate::text::Quoted;
-use crate::workloads::{admission, deletion};
+use crate::pods::{self, nodes};
+use crate::snapshot::ClusterSnapshot;
 use crate::snapshot::node_state;
-use crate::pods::{nodes, self};
-use crate::connections::policy_path;
-use crate::explanation::similar;
+use crate::text::Quoted;
 
 /// A pod that was evicted longer ago has been replaced for good.
 const RECENT_EVICTION_SECONDS: i64 = 600;

@@ -10,15 +10,15 @@ use pod_rules::status;
 use serde_json::{Value, json};
 use small_code::StableSort;
 
-use crate::explanation::cause_kind::CauseKind;
-use crate::general::changes::{self, Change, RECENT_SECONDS};
 use crate::explanation::Cause;
+use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::remedy::{self, Effect, Verb};
-use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
+use crate::general::changes::{self, Change, RECENT_SECONDS};
+use crate::general::conditions;
 use crate::general::sources::{self, Source};
 use crate::general::subject::{ContainerSubject, PodSubject, START_SECONDS};
-use crate::general::conditions;
-use crate::pods::{nodes, self};
+use crate::pods::{self, nodes};
+use crate::snapshot::{ClusterSnapshot, MAX_PARTS, format_seconds, owned_by};
 
 /// The kubelet's longest back-off, with a margin.
 const MAX_BACKOFF_SECONDS: i64 = 330;

@@ -100,8 +100,9 @@ impl Site {
             Arc::clone(&last_saved),
         );
 
-        let program =
-            Program::at(host::system::access::find_program("restic").expect("restic is installed")).await.unwrap();
+        let program = Program::at(host::system::access::find_program("restic").expect("restic is installed"))
+            .await
+            .unwrap();
         let restic =
             Restic::start(program, "password".to_owned(), data.join("work"), backend, &Entropy::from_os())
                 .await

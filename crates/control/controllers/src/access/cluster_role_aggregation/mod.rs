@@ -18,9 +18,9 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
 use crate::framework::api_errors;
+use crate::framework::wiring::{self, Cache, Workers};
 
 const WORKERS: usize = 1;
 /// The field manager.

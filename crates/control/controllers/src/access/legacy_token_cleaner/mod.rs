@@ -21,9 +21,9 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret, ServiceAccount};
 use kube::api::{DeleteParams, Preconditions};
 use serde_json::{Value, json};
 
+use crate::Informers;
 use crate::framework::tuning::Tuning;
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
 use crate::framework::{finalizers, scale};
 use plan::Action;
 

@@ -33,10 +33,10 @@ use serde::Serialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use crate::Informers;
 use crate::framework::resources::{Resources, WatchedKind};
 use crate::framework::tuning::Tuning;
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
 use crate::framework::{api_errors, batching, live};
 
 /// The number of concurrent reconciles.

@@ -23,14 +23,14 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use pod_rules::partial::PartialPod;
 
+use crate::Informers;
+use crate::framework::api_errors;
 use crate::framework::batching::{self, Batching, MAX_ENDPOINT_DELAY};
 use crate::framework::expectations::AWAIT_CACHE;
 use crate::framework::indices::ByLabel;
-use crate::network::slices::ManagedSlices;
 use crate::framework::tuning::Tuning;
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::api_errors;
+use crate::network::slices::ManagedSlices;
 use crate::network::{services, slices};
 use hint_state::HintState;
 use plan::MANAGER;

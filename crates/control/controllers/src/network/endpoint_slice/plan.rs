@@ -14,9 +14,11 @@ use pod_rules::status;
 use small_code::StableSort;
 
 use super::topology::{self, NoHints, ZoneShares};
-use crate::network::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports};
 use crate::framework::controller_ref;
 use crate::network::services;
+use crate::network::slices::{
+    MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports,
+};
 
 /// Our value of the `managed-by` label.
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";

@@ -20,12 +20,12 @@ use api_client::workqueue::WorkQueue;
 use api_client::{Context, ObjectKey};
 use k8s_openapi::api::core::v1::{Endpoints, Service};
 
-use crate::framework::expectations::AWAIT_CACHE;
-use crate::network::slices::{self, ManagedSlices};
-use crate::framework::tuning::Tuning;
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
 use crate::framework::api_errors;
+use crate::framework::expectations::AWAIT_CACHE;
+use crate::framework::tuning::Tuning;
+use crate::framework::wiring::{self, Cache, Workers};
+use crate::network::slices::{self, ManagedSlices};
 use plan::MANAGER;
 
 const WORKERS: usize = 5;

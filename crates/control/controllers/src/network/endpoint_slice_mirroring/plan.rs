@@ -9,8 +9,10 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointSlic
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use small_code::StableSort;
 
-use crate::network::slices::{MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports};
 use crate::framework::controller_ref;
+use crate::network::slices::{
+    MANAGER_LABEL, Plan, Ports, SERVICE_LABEL, SlicePort, comparable_ports, to_api_ports,
+};
 use crate::network::{services, subsets};
 
 /// Our value of the `managed-by` label.

@@ -21,12 +21,12 @@ use k8s_openapi::api::core::v1::{Endpoints, Service};
 use kube::api::{DeleteParams, Preconditions};
 use pod_rules::partial::PartialPod;
 
+use crate::Informers;
+use crate::framework::api_errors;
 use crate::framework::batching::{self, Batching, MAX_ENDPOINT_DELAY};
 use crate::framework::expectations::{AWAIT_CACHE, Expectations, encode_body};
 use crate::framework::indices::ByLabel;
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::api_errors;
 use crate::network::services;
 
 const WORKERS: usize = 4;

@@ -23,8 +23,8 @@ use serde_json::json;
 
 use crate::framework::finalizers::{self, Step};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::{ByOwner, Informers};
 use crate::framework::{api_errors, controller_ref};
+use crate::{ByOwner, Informers};
 
 const WORKERS: usize = 8;
 /// How many names are tried for a generated claim.

@@ -24,10 +24,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{CronJob, CronJobStatus, Job};
 use kube::api::{DeleteParams, PropagationPolicy};
 
+use crate::Informers;
 use crate::framework::expectations::{AWAIT_CACHE, Expectations};
 use crate::framework::indices::ByOwner;
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
 use crate::framework::{api_errors, controller_ref};
 use plan::Run;
 

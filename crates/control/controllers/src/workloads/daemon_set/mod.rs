@@ -30,14 +30,14 @@ use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 use serde_json::json;
 
+use crate::Informers;
 use crate::framework::batching::{self, Batching, MAX_STATUS_DELAY};
+use crate::framework::controller_ref;
 use crate::framework::expectations::{AWAIT_CACHE, Expectations};
 use crate::framework::indices::{ByOwner, Selector};
 use crate::framework::pod_control::{Error, Failure, PodControl};
-use crate::workloads::revisions::{History, REVISION_LABEL, RevisionStore, SyncOutcome};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::controller_ref;
+use crate::workloads::revisions::{History, REVISION_LABEL, RevisionStore, SyncOutcome};
 use backoff::FailedPodBackoff;
 use plan::{Plan, Snapshot};
 
@@ -185,8 +185,11 @@ impl Controller {
             return Ok(next.or_sooner(Next::After(grace)));
         }
         let limit = set.spec.revision_history_limit.unwrap_or(10);
-        let obsolete =
-            if duplicates.is_empty() { crate::workloads::daemon_set::history::beyond_limit(&history, &owned, limit) } else { duplicates };
+        let obsolete = if duplicates.is_empty() {
+            crate::workloads::daemon_set::history::beyond_limit(&history, &owned, limit)
+        } else {
+            duplicates
+        };
         self.revisions.delete(key, &obsolete).await?;
         Ok(next)
     }
@@ -202,7 +205,9 @@ impl Controller {
         let api: Api<PartialPod> = Api::namespaced(self.client.clone(), &key.namespace);
         let mut relabelled = 0;
         for pod in pods.iter().filter(|pod| pod::revision_hash(pod) != hash) {
-            if duplicates.iter().any(|revision| crate::workloads::daemon_set::history::hash_of(revision) == pod::revision_hash(pod)) {
+            if duplicates.iter().any(|revision| {
+                crate::workloads::daemon_set::history::hash_of(revision) == pod::revision_hash(pod)
+            }) {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 let patch = json!({"metadata": {"uid": pod.metadata.uid, "labels": {REVISION_LABEL: hash}}});
                 self.control.writes.expect_written(key, &api.merge(name, patch).await?);

@@ -35,13 +35,13 @@ use pod_rules::partial::PartialPod;
 use serde_json::json;
 use small_code::CollectBTree;
 
+use crate::Informers;
+use crate::framework::api_errors;
 use crate::framework::batching::{Batching, MAX_STATUS_DELAY};
 use crate::framework::controller_ref::{self, AdoptionError};
 use crate::framework::expectations::{AWAIT_CACHE, Expectations, encode_body};
 use crate::framework::indices::{ByOwner, Selector};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::api_errors;
 use bounds::Bounds;
 use plan::Plan;
 

@@ -29,11 +29,11 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use pod_rules::partial::PartialPod;
 use pod_rules::{labels, status};
 
+use crate::Informers;
 use crate::framework::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::framework::expectations::{AWAIT_CACHE, Expectations};
 use crate::framework::indices::{ByLabel, BySelector, Selector};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
 use crate::framework::{controller_ref, go_format};
 use owners::Owners;
 use plan::{OwnerScale, Plan, SelectedPod, SyncFailure};

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
 use super::plan::{OwnerScale, SyncFailure};
-use crate::framework::scale::{self, ScaleError, ScaleTarget};
 use crate::Informers;
+use crate::framework::scale::{self, ScaleError, ScaleTarget};
 use crate::framework::{api_errors, controller_ref};
 
 /// An aggregated API server that does not respond must not hold up the other budgets.

@@ -17,9 +17,9 @@ use pod_rules::partial::PartialPod;
 use pod_rules::status;
 use serde_json::json;
 
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
 use crate::framework::finalizers;
+use crate::framework::wiring::{self, Cache, Workers};
 
 const CONDITION: &str = "DisruptionTarget";
 const STALE_AFTER: SignedDuration = SignedDuration::from_mins(2);

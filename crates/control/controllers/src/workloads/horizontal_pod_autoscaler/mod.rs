@@ -33,12 +33,12 @@ use parking_lot::Mutex;
 use pod_rules::labels::{self, Labels};
 use pod_rules::partial::PartialPod;
 
+use crate::framework::api_errors;
 use crate::framework::expectations::Expectations;
 use crate::framework::indices::ByLabel;
 use crate::framework::scale::{ScaleError, ScaleTarget};
 use crate::framework::wiring::{self, Cache, Workers};
 use crate::{Informers, Resources};
-use crate::framework::api_errors;
 use inputs::ScalingInputs;
 use limits::History;
 use plan::Reconciliation;

@@ -18,9 +18,9 @@ use serde_json::Value;
 
 use super::inputs::Measurement;
 use super::replicas::{Reading, Readings};
-use crate::framework::scale::{self, ScaleError, ServedResource};
 use crate::Resources;
 use crate::framework::api_errors;
+use crate::framework::scale::{self, ScaleError, ServedResource};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const CUSTOM_FETCH_FAILED: &str = "unable to fetch metrics from custom metrics API";

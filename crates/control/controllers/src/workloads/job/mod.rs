@@ -40,12 +40,12 @@ use pod_rules::{labels, status};
 use serde_json::json;
 use tokio::time::Instant;
 
+use crate::Informers;
 use crate::framework::batching;
 use crate::framework::expectations::{AWAIT_CACHE, Expectations};
 use crate::framework::indices::{ByOwner, Selector};
 use crate::framework::pod_control::{Error, PodControl};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
 use crate::framework::{api_errors, controller_ref};
 use backoff::FailureBackoff;
 use plan::Plan;

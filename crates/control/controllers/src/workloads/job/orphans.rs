@@ -12,8 +12,8 @@ use pod_rules::partial::PartialPod;
 use serde_json::json;
 
 use super::pod;
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
+use crate::framework::wiring::{self, Cache, Workers};
 use crate::framework::{controller_ref, finalizers};
 
 const WORKERS: usize = 4;

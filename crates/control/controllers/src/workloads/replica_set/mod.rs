@@ -23,13 +23,13 @@ use k8s_openapi::api::core::v1::ReplicationController;
 use pod_rules::labels;
 use pod_rules::partial::PartialPod;
 
+use crate::Informers;
 use crate::framework::batching::{self, Batching, MAX_STATUS_DELAY};
+use crate::framework::controller_ref;
 use crate::framework::expectations::Expectations;
 use crate::framework::indices::ByOwner;
 use crate::framework::pod_control::{Error, Failure, PodControl};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::controller_ref;
 use plan::Scale;
 use set::Set;
 

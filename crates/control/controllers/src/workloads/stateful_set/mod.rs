@@ -33,14 +33,14 @@ use pod_rules::{labels, status};
 use serde_json::json;
 use small_code::CollectBTree;
 
+use crate::Informers;
+use crate::framework::api_errors;
 use crate::framework::batching::{self, Batching, MAX_STATUS_DELAY};
 use crate::framework::controller_ref::{self, AdoptionError};
 use crate::framework::expectations::{AWAIT_CACHE, Expectations};
 use crate::framework::indices::{ByOwner, Selector};
-use crate::workloads::revisions::{self, History, RevisionStore, SyncOutcome};
 use crate::framework::wiring::{self, Cache, Workers};
-use crate::Informers;
-use crate::framework::api_errors;
+use crate::workloads::revisions::{self, History, RevisionStore, SyncOutcome};
 use plan::{Action, Revisions};
 use retention::Replica;
 

@@ -17,9 +17,9 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::batch::v1::Job;
 use kube::api::{DeleteParams, Preconditions, PropagationPolicy};
 
-use crate::framework::wiring::{self, Cache, Workers};
 use crate::Informers;
 use crate::framework::finalizers;
+use crate::framework::wiring::{self, Cache, Workers};
 use crate::workloads::job;
 
 const WORKERS: usize = 2;

@@ -15,12 +15,12 @@ use anyhow::{Context as _, Result};
 use host::network::links::{LinkError, PodBridge, PortOwner, RouteSocket};
 use host::network::nft::netlink::Family;
 use host::network::nft::{Nft, NftError, NftProgram};
+use host_setup::cni_config::{self, BRIDGE};
+use node_files::paths::{Paths, cni_config_dir_in};
 use offload::fs::File;
 use serde_json::Value;
 use tokio::sync::{Mutex, MutexGuard, Notify};
 use tokio_util::task::TaskTracker;
-use host_setup::cni_config::{self, BRIDGE};
-use node_files::paths::{Paths, cni_config_dir_in};
 
 use self::rules::{Owners, TABLE};
 use crate::shared::runtime::Runtime;

@@ -13,13 +13,13 @@ use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Prober, Target, Verdict};
-use crate::shared::events::EventRecorder;
 use crate::rules::lifecycle::{ProbeKind, ProbeResults, RuntimeContainer, RuntimePod, State, WorkerState};
 use crate::rules::pod::{is_sidecar, spec, uid};
 use crate::rules::pod_evidence::PodEvidence;
-use crate::volumes::pod_pauses::PodPauser;
+use crate::shared::events::EventRecorder;
 use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::{Signal, Signals};
+use crate::volumes::pod_pauses::PodPauser;
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct ProberKey {

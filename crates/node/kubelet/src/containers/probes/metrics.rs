@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Pod;
 use offload::Mutex;
 
 use super::Outcome;
-use crate::shared::metrics::{Kind, Page};
 use crate::rules::pod::{name, namespace, uid};
+use crate::shared::metrics::{Kind, Page};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ProbeLabels {

@@ -84,7 +84,9 @@ pub(crate) async fn run_probe(
     if let Some(action) = &spec.grpc {
         let service = action.service.as_deref().unwrap_or_default();
         return match port_number(container, &IntOrString::Int(action.port)) {
-            Ok(port) => crate::containers::probes::grpc::check_health(&target.pod_ip, port, service, timeout).await,
+            Ok(port) => {
+                crate::containers::probes::grpc::check_health(&target.pod_ip, port, service, timeout).await
+            }
             Err(error) => Outcome::Unknown(error.to_string()),
         };
     }

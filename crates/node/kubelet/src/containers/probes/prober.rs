@@ -7,8 +7,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::{Outcome, ProbeCounts, ProbeLabels, Target, run_probe};
 use crate::rules::lifecycle::ProbeKind;
-use crate::volumes::pod_pauses::PodPauser;
 use crate::shared::runtime::Runtime;
+use crate::volumes::pod_pauses::PodPauser;
 
 /// Periodic network probes wait for the next multiple of this, so that one wake-up of the process serves many. Commands
 /// stay spread out, because they compete for CPU time.

@@ -9,9 +9,9 @@ use node_files::paths::Paths;
 
 use super::StartRequest;
 use crate::rules::node_info::NodeInfo;
-use crate::shared::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, referenced_objects};
 use crate::rules::pod::{is_mirror, namespace, uid};
 use crate::rules::podspec::{ConfigError, EnvSources, environment};
+use crate::shared::object_cache::{CACHE_SYNC_TIMEOUT, Cached, ObjectCache, ObjectRef, referenced_objects};
 use crate::shared::runtime::Runtime;
 use crate::volumes;
 

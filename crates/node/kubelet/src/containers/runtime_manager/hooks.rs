@@ -6,8 +6,8 @@ use anyhow::anyhow;
 use cri::messages::ExecSyncRequest;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod};
 
-use crate::rules::pod::full_name;
 use crate::containers::probes::{HttpTarget, port_number, send_hook_request};
+use crate::rules::pod::full_name;
 use crate::shared::runtime::Runtime;
 
 /// For postStart hooks, which may take as long as they like. The pod's termination abandons them.

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::rules::lifecycle::{RuntimePod, State, Waiting};
-use crate::shared::metrics::{Kind, Page, STARTED_CONTAINERS, STARTED_CONTAINERS_ERRORS, TERMINATED_CONTAINERS};
 use crate::rules::pod::{init_containers, spec};
+use crate::shared::metrics::{
+    Kind, Page, STARTED_CONTAINERS, STARTED_CONTAINERS_ERRORS, TERMINATED_CONTAINERS,
+};
 
 fn container_type(pod: &Pod, name: &str) -> &'static str {
     if spec(pod).containers.iter().any(|container| container.name == name) {

@@ -19,31 +19,34 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use api_client::events::EventType;
 use cri::messages::{PodSandboxConfig, RunPodSandboxRequest};
-use k8s_openapi::api::core::v1::Pod;
-use node_files::paths::Paths;
 use host_setup::standard_paths::cni::CniDirectories;
+use k8s_openapi::api::core::v1::Pod;
 use node_files::files;
+use node_files::paths::Paths;
 
+use crate::config::network_gate::NetworkGate;
+use crate::containers::log_rotation;
+use crate::containers::port_guard::PortGuard;
+use crate::images::ImageManager;
 use crate::resources::cgroups::CgroupManager;
 use crate::resources::cpu_manager::CpuManager;
 use crate::resources::devices::DeviceManager;
 use crate::resources::dra::DraManager;
-use crate::shared::events::EventRecorder;
-use crate::images::ImageManager;
 use crate::resources::isolation::{IsolationError, IsolationResolver, PodIsolation};
 use crate::rules::lifecycle::RuntimeContainer;
-use crate::shared::log_links::log_directory;
-use crate::shared::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
-use crate::config::network_gate::NetworkGate;
 use crate::rules::node_info::NodeInfo;
 use crate::rules::pod::uid;
-use crate::volumes::pod_pauses::PodPauser;
-use crate::rules::podspec::{ConfigError, check_hostname_length, dns_warnings, overhead_resources, pod_limits, sandbox_config, sandbox_resources};
-use crate::containers::port_guard::PortGuard;
+use crate::rules::podspec::{
+    ConfigError, check_hostname_length, dns_warnings, overhead_resources, pod_limits, sandbox_config,
+    sandbox_resources,
+};
+use crate::shared::events::EventRecorder;
+use crate::shared::log_links::log_directory;
+use crate::shared::metrics::{STARTED_PODS, STARTED_PODS_ERRORS};
 use crate::shared::runtime::Runtime;
 use crate::shared::runtime_class::RuntimeClassManager;
+use crate::volumes::pod_pauses::PodPauser;
 use crate::volumes::{VolumeManager, termination_file};
-use crate::containers::log_rotation;
 
 pub(crate) use self::env::EnvResolver;
 pub(crate) use self::hooks::run as run_hook;

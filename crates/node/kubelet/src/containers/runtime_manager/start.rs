@@ -9,14 +9,17 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use node_files::files;
 
 use super::{KillRequest, RuntimeManager, StartGuard, hooks, masked_paths};
-use crate::resources::devices::CdiUse;
 use crate::images::ImageRequest;
+use crate::resources::devices::CdiUse;
 use crate::rules::lifecycle::Waiting;
-use crate::shared::log_links::log_directory;
 use crate::rules::pod::find_container;
-use crate::rules::podspec::{ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_dropped_capabilities, verify_run_as_non_root};
-use crate::volumes::MountParts;
+use crate::rules::podspec::{
+    ConfigError, ContainerParts, container_config, record_round, stop_signal, verify_dropped_capabilities,
+    verify_run_as_non_root,
+};
 use crate::shared::log_links;
+use crate::shared::log_links::log_directory;
+use crate::volumes::MountParts;
 
 pub(crate) struct StartRequest {
     pub name: String,
@@ -203,7 +206,9 @@ impl RuntimeManager {
         if cdi_use == CdiUse::None {
             return Ok(());
         }
-        let Err(error) = crate::resources::dra::cdi::check_runtime(self.runtime.as_ref()).await else { return Ok(()) };
+        let Err(error) = crate::resources::dra::cdi::check_runtime(self.runtime.as_ref()).await else {
+            return Ok(());
+        };
         if cdi_use == CdiUse::Only {
             return Err(ConfigError::caused_by(error));
         }
@@ -221,7 +226,9 @@ impl RuntimeManager {
     ) -> Result<(), ConfigError> {
         let names = self.dra.cdi_devices(pod, container).await.map_err(ConfigError::caused_by)?;
         if !names.is_empty() {
-            crate::resources::dra::cdi::check_runtime(self.runtime.as_ref()).await.map_err(ConfigError::caused_by)?;
+            crate::resources::dra::cdi::check_runtime(self.runtime.as_ref())
+                .await
+                .map_err(ConfigError::caused_by)?;
         }
         config.cdi_devices.extend(names.into_iter().map(|name| cri::messages::CdiDevice { name }));
         Ok(())

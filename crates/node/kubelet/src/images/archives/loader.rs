@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use host::process::Command;
-use managed_runtime::containerd::ctr::ctr_import;
 use managed_runtime::ManagedRuntime;
+use managed_runtime::containerd::ctr::ctr_import;
 
 use crate::config::RuntimeKind;
 use crate::shared::runtime::{Runtime, snapshotter};

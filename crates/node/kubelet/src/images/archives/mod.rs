@@ -18,12 +18,12 @@ use anyhow::{Context as _, Result, bail, ensure};
 use api_client::events::EventType;
 use host::notify::Watch;
 use host::process::{LinuxRunner, Output, Runner as _};
+use node_files::files;
 use offload::PathExt;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
-use node_files::files;
 
 use self::decompress::Compression;
 use crate::shared::events::EventRecorder;

@@ -10,12 +10,12 @@ use anyhow::{Context as _, Result};
 use cri::messages::Image;
 use host::files::damage::{self, Format};
 use image_store::parts::ImageParts;
+use node_files::files;
+use node_files::paths::agent_dir_in;
 use offload::PathExt;
 use offload::fs::{File, TryLockError};
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
-use node_files::files;
-use node_files::paths::agent_dir_in;
 
 use super::separate_layers::LayerLoader;
 use super::{ImageLoader, fingerprint_of, import_archive, read_image_names};

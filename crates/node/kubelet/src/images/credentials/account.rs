@@ -8,9 +8,9 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use thiserror::Error;
 
-use crate::shared::api::{RequestError, with_request_timeout};
 use crate::config::credential_providers::TokenAttributes;
 use crate::rules::pod::{namespace, spec};
+use crate::shared::api::{RequestError, with_request_timeout};
 use crate::shared::tokens::{TokenManager, TokenSpec};
 
 /// A service account as it is passed to a plugin.

@@ -8,8 +8,8 @@ use base64::Engine;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use cri::messages::AuthConfig;
 use k8s_openapi::api::core::v1::Secret;
-use serde_json::Value;
 use node_files::paths::UPSTREAM_ROOT;
+use serde_json::Value;
 
 use super::keyring::{matching_credentials, server_pattern};
 

@@ -2,15 +2,12 @@
 //! without its credentials.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use api_client::Context;
 use api_machinery::duration::parse_nanoseconds;
-use api_machinery::field::aggregate;
 use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};
@@ -275,6 +272,7 @@ mod tests {
 
     use super::super::testing::{context, make_account, pod};
     use super::*;
+    use crate::config::ProviderConfiguration;
     use crate::config::credential_providers::VERSIONS;
     use crate::fake_api::FakeApi;
 

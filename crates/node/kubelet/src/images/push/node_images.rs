@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use image_store::parts::{ImageParts, LayerBlob};
-use small_code::spawn_blocking;
 use managed_runtime::choice::RuntimeChoice;
+use small_code::spawn_blocking;
 
 use super::protocol::Progress;
 use super::uploads::Uploads;

@@ -10,9 +10,9 @@ use api_machinery::clock::Clock;
 use host::system::Disk;
 use image_store::Digest;
 use image_store::parts::LayerBlob;
+use node_files::files;
 use offload::PathExt;
 use offload::fs::File;
-use node_files::files;
 
 use crate::images::archives::pushed::PushedImages;
 

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use pod_rules::volume_usage::{Amount, Disk, DiskName, Resource};
-use pod_rules::eviction::Signal;
 use local_volumes::local_path::{EvictingDisk, EvictingDisks};
+use pod_rules::eviction::Signal;
+use pod_rules::volume_usage::{Amount, Disk, DiskName, Resource};
 
 use super::thresholds::Observations;
 

@@ -4,9 +4,9 @@ use api_machinery::quantity::{Notation, Quantity};
 use host::files::disk_usage::DiskUsage;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
+use crate::node::stats::PodDisks;
 use crate::rules::pod::{all_containers, spec};
 use crate::rules::podspec::{container_limit, total_limit};
-use crate::node::stats::PodDisks;
 
 const STORAGE: &str = "ephemeral-storage";
 

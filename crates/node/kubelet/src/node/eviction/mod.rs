@@ -22,21 +22,21 @@ use futures::future::join_all;
 use host::files::disk_usage::DiskUsage;
 use host::system::Disk;
 use k8s_openapi::api::core::v1::Pod;
-use offload::Mutex;
-use tokio::sync::watch;
-use pod_rules::eviction::{Condition, EvictionSettings, Signal};
 use local_volumes::local_path::{DeletedVolumes, EvictingDisks};
+use offload::Mutex;
+use pod_rules::eviction::{Condition, EvictionSettings, Signal};
+use tokio::sync::watch;
 
 use self::disks::Devices;
 use self::limits::{exceeded_limit, has_limits};
 use self::rank::{Candidate, ContainerUsage, PodUsage, eviction_message, rank_for_eviction};
 use self::thresholds::{MetThreshold, Observation, Observations, ThresholdHistory, evaluate_thresholds};
-use crate::shared::events::EventRecorder;
 use crate::images::gc::ImageGcManager;
-use crate::rules::lifecycle::EVICTED;
-use crate::shared::metrics::{Kind, Page};
-use crate::rules::pod::{is_critical, uid};
 use crate::node::stats::{ContainerSample, PodDisks, Stats, StatsError};
+use crate::rules::lifecycle::EVICTED;
+use crate::rules::pod::{is_critical, uid};
+use crate::shared::events::EventRecorder;
+use crate::shared::metrics::{Kind, Page};
 use crate::shared::worker_registry::{Eviction, WorkerRegistry};
 
 pub(crate) use self::admit::pressure_rejection;
@@ -336,7 +336,10 @@ pub(crate) async fn wait_for_release(workers: &WorkerRegistry, pod: &Pod, grace:
         observed.wait_for(|runtime_pod| runtime_pod.containers.is_empty()).await.is_ok()
     };
     if tokio::time::timeout(grace + TERMINATION_TIMEOUT, released).await.is_err() {
-        tracing::warn!(pod = crate::rules::pod::full_name(pod), "timed out waiting for an evicted pod to terminate");
+        tracing::warn!(
+            pod = crate::rules::pod::full_name(pod),
+            "timed out waiting for an evicted pod to terminate"
+        );
     }
 }
 

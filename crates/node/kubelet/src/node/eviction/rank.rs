@@ -147,8 +147,8 @@ fn container_request(container: &Container, resource: &str) -> Quantity {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
     use pod_rules::eviction::{Amount, Signal, Threshold};
+    use serde_json::json;
 
     use super::super::thresholds::Observation;
     use super::*;

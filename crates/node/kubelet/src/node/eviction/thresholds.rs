@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
-use small_code::CollectBTree;
 use pod_rules::eviction::{Condition, EvictionSettings, Signal, Threshold};
+use small_code::CollectBTree;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Observation {

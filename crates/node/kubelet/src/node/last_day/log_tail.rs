@@ -6,8 +6,8 @@ use std::path::Path;
 use jiff::Timestamp;
 use offload::fs::File;
 
-use crate::shared::log_reader;
 use crate::containers::log_rotation;
+use crate::shared::log_reader;
 
 /// How much of the log is read: the second amount only if long lines fill the first.
 const WINDOWS: [u64; 2] = [64 << 10, 1 << 20];

@@ -8,11 +8,11 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use host::files::damage;
+use node_files::files;
 use offload::fs::File;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use small_code::StableSort;
-use node_files::files;
 
 pub(super) const RETENTION_SECONDS: i64 = 24 * 3600;
 /// A file takes no more records after this time, or at this size.

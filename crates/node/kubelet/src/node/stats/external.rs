@@ -17,8 +17,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::disks::{VolumeUse, is_external, read_or_log};
-use crate::volumes::csi::CsiManager;
 use crate::rules::pod::{spec, uid};
+use crate::volumes::csi::CsiManager;
 use crate::volumes::{claim_name, volume_path};
 
 /// How long one round waits for all volumes together.

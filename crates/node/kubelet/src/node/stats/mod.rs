@@ -27,11 +27,11 @@ use tokio::sync::Mutex;
 use self::disks::writable_layer_usage;
 use self::external::ExternalVolumes;
 use crate::config::Config;
-use crate::volumes::csi::CsiManager;
 use crate::rules::pod::uid;
 use crate::rules::podspec::PodCgroupNames;
 use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::WorkerRegistry;
+use crate::volumes::csi::CsiManager;
 
 #[cfg(test)]
 pub(crate) use disks::VolumeUse;

@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::daemons::{DaemonSample, sample_daemons};
 use super::{Stats, StatsError};
+use crate::containers::port_guard::open_network_namespace;
 use crate::rules::lifecycle::{RuntimePod, State};
 use crate::rules::pod::{full_name, name, namespace, uid};
 use crate::rules::podspec::PodCgroupNames;
-use crate::containers::port_guard::open_network_namespace;
 
 /// Evictions depend on samples, and must not wait for a runtime that hangs.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(2);

@@ -15,8 +15,8 @@ use offload::PathExt;
 use sha2::{Digest, Sha256};
 
 use crate::config::Config;
-use crate::shared::object_cache::{has_trust_bundles, referenced_objects};
 use crate::rules::pod::{MIRROR_ANNOTATION, all_containers, spec, uid};
+use crate::shared::object_cache::{has_trust_bundles, referenced_objects};
 
 const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
 const SEEN_ANNOTATION: &str = "kubernetes.io/config.seen";

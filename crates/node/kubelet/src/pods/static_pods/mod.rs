@@ -25,9 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use crate::shared::api::{RequestError, delete_pod, with_request_timeout};
 use crate::config::Config;
 use crate::rules::pod::{is_mirror, namespace, uid};
+use crate::shared::api::{RequestError, delete_pod, with_request_timeout};
 
 pub(crate) use manifest::DesiredPods;
 

@@ -10,7 +10,9 @@ use super::PodWorker;
 use super::oom_kills::{OOM_KILLED, was_seen_by_earlier_kubelet};
 use crate::node::last_day::{Exit, Subject};
 use crate::rules::lifecycle::{Action, ProbeKind, RuntimeContainer, RuntimePod, State};
-use crate::rules::pod::{clamped_seconds, find_container, init_containers, is_sidecar, is_terminal, namespace, spec};
+use crate::rules::pod::{
+    clamped_seconds, find_container, init_containers, is_sidecar, is_terminal, namespace, spec,
+};
 
 /// The log of a failure that is older is recorded again when it is removed, so that it is kept for a day from then on.
 const RECORD_AGAIN_AFTER: Duration = Duration::from_secs(3600);

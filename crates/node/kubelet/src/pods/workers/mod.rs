@@ -25,30 +25,33 @@ use traces::{Span, Tracer};
 
 use self::operations::Operations;
 use self::timings::PodTimings;
+use crate::containers::host_shutdown::{Hold, fail_interrupted_containers};
+use crate::containers::pod_bridge::CutOffSandboxes;
+use crate::containers::probes::{PodProbers, ProbeManager};
+use crate::containers::runtime_manager::RuntimeManager;
+use crate::images::ImageManager;
+use crate::node::last_day::LastDay;
+use crate::pods::setup::PodSetup;
+use crate::pods::static_pods::with_mirror;
+use crate::pods::status_manager::{PodStatusWriter, StatusManager, WriteResult};
 use crate::resources::allocation::AllocationManager;
 use crate::resources::cpu_manager::CpuManager;
 use crate::resources::devices::{self, DeviceManager};
 use crate::resources::dra::DraManager;
-use crate::shared::events::EventRecorder;
-use crate::containers::host_shutdown::{Hold, fail_interrupted_containers};
-use crate::images::ImageManager;
-use crate::node::last_day::LastDay;
-use crate::rules::lifecycle::resize::{Grants, is_resize_in_progress};
-use crate::rules::lifecycle::{Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, has_finished, keep_terminated_states, pod_status};
-use crate::rules::node_info::NodeInfo;
-use crate::shared::object_cache::ObjectCache;
-use crate::rules::pod::{full_name, is_mirror, is_terminal, spec, uid, used_volumes};
-use crate::containers::pod_bridge::CutOffSandboxes;
-use crate::rules::pod_evidence::{self, PodEvidence};
-use crate::pods::setup::PodSetup;
-use crate::containers::probes::{PodProbers, ProbeManager};
-use crate::shared::runtime::{Runtime, observe_pod};
-use crate::containers::runtime_manager::RuntimeManager;
-use crate::pods::static_pods::with_mirror;
-use crate::pods::status_manager::{PodStatusWriter, StatusManager, WriteResult};
 use crate::resources::topology_manager::TopologyManager;
-use crate::volumes::Projector;
+use crate::rules::lifecycle::resize::{Grants, is_resize_in_progress};
+use crate::rules::lifecycle::{
+    Action, Decision, Inputs, RuntimePod, WorkerState, decide, delay_terminal_phase, has_finished,
+    keep_terminated_states, pod_status,
+};
+use crate::rules::node_info::NodeInfo;
+use crate::rules::pod::{full_name, is_mirror, is_terminal, spec, uid, used_volumes};
+use crate::rules::pod_evidence::{self, PodEvidence};
+use crate::shared::events::EventRecorder;
+use crate::shared::object_cache::ObjectCache;
+use crate::shared::runtime::{Runtime, observe_pod};
 use crate::shared::worker_registry::{Eviction, PodUpdate, Signal, Signals, WorkerHandle};
+use crate::volumes::Projector;
 
 pub(crate) use self::sync_loop::{NodeConditions, SyncLoop, informer};
 
@@ -227,7 +230,11 @@ impl PodWorker {
             Ok(mut runtime_pod) => {
                 fail_interrupted_containers(&self.deps.setup.paths.pod_dir(uid(&self.pod)), &mut runtime_pod);
                 if let Some(before) = &self.runtime {
-                    crate::containers::runtime_manager::count_container_exits(&self.pod, before, &runtime_pod);
+                    crate::containers::runtime_manager::count_container_exits(
+                        &self.pod,
+                        before,
+                        &runtime_pod,
+                    );
                 }
 
                 self.report_oom_kills(&runtime_pod);
@@ -256,7 +263,8 @@ impl PodWorker {
         let sandbox = runtime.ready_sandbox()?;
         let paths = &self.deps.setup.paths;
         let config_dir = node_files::paths::cni_config_dir_in(&paths.data_dir);
-        let is_outdated = host_setup::cni_config::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
+        let is_outdated =
+            host_setup::cni_config::has_outdated_address(&sandbox.ips, &config_dir, &paths.ipam_dir());
         let is_cut_off = self.deps.cut_off_sandboxes.lock().contains(&sandbox.id);
         (is_outdated || is_cut_off).then(|| sandbox.id.clone())
     }

@@ -10,22 +10,26 @@ use futures::FutureExt as _;
 use host::cgroup::Limits;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
+use node_files::io_error::NodeIoError;
 use small_code::SpawnBoxedInSet;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
-use node_files::io_error::NodeIoError;
 
 use super::PodWorker;
+use crate::containers::runtime_manager::{
+    AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer,
+};
 use crate::resources::isolation::IsolationError;
+use crate::resources::topology_manager::AdmissionError;
 use crate::rules::lifecycle::resize::limits_before_restart;
 use crate::rules::lifecycle::restart_all::{awaits_restart, starting_round};
-use crate::rules::lifecycle::{Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting};
+use crate::rules::lifecycle::{
+    Action, Backoff, Operation, ResizedInstance, RuntimeContainer, RuntimePod, Waiting,
+};
 use crate::rules::pod::{ephemeral_containers, uid};
 use crate::rules::pod_evidence::Step;
 use crate::rules::podspec::pod_limits;
-use crate::containers::runtime_manager::{AppliedResize, KillRequest, ResizeRequest, ResizedContainer, StartGuard, StartRequest, TargetContainer};
-use crate::resources::topology_manager::AdmissionError;
-use crate::volumes::VolumeError;
 use crate::shared::worker_registry::{Eviction, Signal};
+use crate::volumes::VolumeError;
 
 /// The delay after an operation's first failure; it doubles with each further one.
 const RETRY_INITIAL: Duration = Duration::from_secs(1);

@@ -9,7 +9,9 @@ use pod_rules::resources::{Resources, spec_requests};
 
 use super::PodWorker;
 use crate::resources::allocation::{PendingResize, ResizeOutcome};
-use crate::rules::lifecycle::resize::{Grants, desired_resources, grants_are_equal, resize_event_message, restore_grants, with_granted_resources};
+use crate::rules::lifecycle::resize::{
+    Grants, desired_resources, grants_are_equal, resize_event_message, restore_grants, with_granted_resources,
+};
 use crate::rules::lifecycle::{ResizeState, ResizedInstance, RuntimePod, Waiting, WorkerState};
 use crate::rules::pod::{spec, uid};
 use crate::rules::podspec::pod_limits;

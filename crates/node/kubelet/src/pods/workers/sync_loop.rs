@@ -21,15 +21,15 @@ use transport::retry::Backoff;
 
 use super::resize::pod_requests;
 use super::{PodWorker, WorkerDeps};
-use crate::resources::admission::{self, AdmissionQueue, AdmissionVerdict, AdmittedPod, Recheck};
 use crate::config::Config;
 use crate::node::eviction::{Conditions, pressure_rejection};
-use crate::rules::lifecycle::REJECTED;
 use crate::node::shutdown;
+use crate::pods::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
+use crate::resources::admission::{self, AdmissionQueue, AdmissionVerdict, AdmittedPod, Recheck};
+use crate::rules::lifecycle::REJECTED;
 use crate::rules::pod::{grace_period, is_mirror, is_saved_copy, is_terminal, name, uid};
 use crate::rules::podspec::add_recorded_container;
 use crate::shared::runtime::{POD_NAME, POD_NAMESPACE, POD_UID};
-use crate::pods::static_pods::{self, DesiredPods, MirrorPodWriter, Step};
 use crate::shared::worker_registry::{Eviction, PodUpdate, WorkerRegistry};
 
 /// How long beyond its grace period a preempted pod holds up the critical pod.
@@ -480,8 +480,11 @@ impl SyncLoop {
 
         let update = handle.updates.borrow().clone();
         let key = ObjectKey::of(update.pod.as_ref());
-        let static_pod =
-            self.static_by_name.get(&key).filter(|static_pod| crate::rules::pod::uid(static_pod) == uid).cloned();
+        let static_pod = self
+            .static_by_name
+            .get(&key)
+            .filter(|static_pod| crate::rules::pod::uid(static_pod) == uid)
+            .cloned();
         if let Err(error) = ended {
             // A bug in the worker must not affect the pod.
             tracing::error!(uid, %error, "pod worker crashed; restarting it");

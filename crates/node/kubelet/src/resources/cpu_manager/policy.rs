@@ -9,8 +9,8 @@ use pod_rules::resources::is_pod_level;
 use super::assignment::{MAX_DISTRIBUTED_NUMA_NODES, take_distributed, take_packed};
 use super::topology::{Level, Topology};
 use crate::config::cpu_manager::StaticPolicyOptions;
-use crate::rules::cpu_set::CpuSet;
 use crate::resources::numa::{NumaSet, Supply};
+use crate::rules::cpu_set::CpuSet;
 use crate::rules::pod::{all_containers, init_containers, is_sidecar, spec};
 use crate::rules::podspec::quantity;
 

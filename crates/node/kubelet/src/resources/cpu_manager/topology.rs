@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use offload::PathExt;
 use node_files::files;
+use offload::PathExt;
 
 use crate::rules::cpu_set::{self, CpuSet};
 

@@ -20,6 +20,7 @@ use std::time::Duration;
 use api_client::Context;
 use cri::messages::PodSandboxState;
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
+use node_files::paths::DEVICE_PLUGINS_DIR;
 use offload::{Mutex, MutexGuard};
 use pod_rules::resource_claims::provides_resource;
 use pod_rules::resources::{Resources, is_extended};
@@ -29,7 +30,6 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 use transport::retry::Backoff;
-use node_files::paths::DEVICE_PLUGINS_DIR;
 
 use self::allocations::{DeviceAllocations, DeviceIds, DeviceRequest, PodAllocations};
 use self::messages::ContainerDevices;

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use anyhow::{anyhow, bail};
 use k8s_openapi::api::resource::v1::{DeviceRequestAllocationResult, ResourceClaim};
+use node_files::files;
 use pod_rules::resource_claims;
 use serde::{Deserialize, Serialize};
-use node_files::files;
 
 use super::messages::{Claim, Device};
 

@@ -20,12 +20,12 @@ use api_client::{Api, Context};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use offload::IoMutex;
+use offload::keyed_lock::KeyedLock;
 use pod_rules::resource_claims::{self, ClaimReference, covers_request};
 use pod_rules::status::is_terminal;
 use pod_rules::view::PodView;
 use small_code::SpawnBoxed;
 use tokio::time::timeout;
-use offload::keyed_lock::KeyedLock;
 
 use self::checkpoint::{Checkpoint, ClaimKey, ClaimState};
 use self::messages::{CdiDevice, ClaimResource, Device, DynamicResource};

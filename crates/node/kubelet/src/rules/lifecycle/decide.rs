@@ -16,7 +16,10 @@ use super::{
     Action, Decision, EVICTED, Inputs, Operation, ProbeKind, RuntimeContainer, RuntimePod, Sandbox, State,
     running_container_names,
 };
-use crate::rules::pod::{as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted, is_host_network, is_sidecar, is_terminal, spec};
+use crate::rules::pod::{
+    as_container, clamped_seconds, ephemeral_containers, grace_period, init_containers, is_deleted,
+    is_host_network, is_sidecar, is_terminal, spec,
+};
 
 /// The minimum grace period, even when hooks have used up the rest.
 const MIN_GRACE: Duration = Duration::from_secs(2);

@@ -19,7 +19,10 @@ use super::restart::{restarts, should_restart_init};
 use super::restart_all::{self, awaits_restart};
 use super::totals::totals;
 use super::{Inputs, ResizeState, RuntimeContainer, State, Waiting};
-use crate::rules::pod::{as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted, is_host_network, is_sidecar, is_terminal, spec};
+use crate::rules::pod::{
+    as_container, clamped_seconds, ephemeral_containers, full_name, init_containers, is_deleted,
+    is_host_network, is_sidecar, is_terminal, spec,
+};
 
 /// Bytes for the termination messages of all of a pod's containers.
 const MAX_MESSAGES_BYTES: usize = 12 << 10;
@@ -86,7 +89,10 @@ pub fn pod_status(inputs: &Inputs<'_>) -> PodStatus {
         pod_ip: ips.first().cloned(),
         pod_ips: (!ips.is_empty()).then(|| ips.into_iter().map(|ip| PodIP { ip }).collect()),
         phase: Some(phase.to_owned()),
-        qos_class: old.qos_class.clone().or_else(|| Some(crate::rules::podspec::qos_class(inputs.pod).to_owned())),
+        qos_class: old
+            .qos_class
+            .clone()
+            .or_else(|| Some(crate::rules::podspec::qos_class(inputs.pod).to_owned())),
         start_time: Some(Time(whole_second(start_time(inputs)))),
         observed_generation: inputs.pod.metadata.generation,
         resources,
@@ -457,8 +463,8 @@ fn runtime_state(inputs: &Inputs<'_>, instance: &RuntimeContainer) -> ContainerS
             let reason = if instance.reason.is_empty() { fallback } else { &instance.reason };
 
             // Each container gets an equal share of the limit, as in upstream's `normalizeStatus`.
-            let containers =
-                crate::rules::pod::all_containers(inputs.pod).count() + ephemeral_containers(inputs.pod).len();
+            let containers = crate::rules::pod::all_containers(inputs.pod).count()
+                + ephemeral_containers(inputs.pod).len();
             let message_length = instance.message.floor_char_boundary(MAX_MESSAGES_BYTES / containers.max(1));
 
             let terminated = ContainerStateTerminated {

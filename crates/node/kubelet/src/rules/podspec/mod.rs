@@ -23,12 +23,12 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::rules::pod::{name, namespace, uid};
 
+pub(crate) use self::dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
 pub(crate) use capabilities::verify_dropped_capabilities;
 pub(crate) use container::{
     CRITICAL_ANNOTATION, ContainerParts, POD_RESOURCES_ANNOTATION, RESOURCES_ANNOTATION, ROUND_ANNOTATION,
     SIDECAR_ANNOTATION, add_recorded_container, container_config, record_round,
 };
-pub(crate) use crate::rules::podspec::dns::{Resolver, dns_warnings, sandbox_dns, wants_cluster_dns};
 pub(crate) use downward::{Downward, field_ref_value, resource_field};
 pub(crate) use env::{EnvFiles, EnvSources, environment};
 pub(crate) use expand::{SizeBudget, expand, expand_all};

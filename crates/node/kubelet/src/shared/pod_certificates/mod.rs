@@ -18,8 +18,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, ObjectMeta, Owne
 use kube::api::{PostParams, WatchEvent};
 use offload::Mutex;
 
-use crate::shared::api::REQUEST_TIMEOUT;
 use crate::rules::pod::{name, namespace, spec, uid};
+use crate::shared::api::REQUEST_TIMEOUT;
 
 const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -29,8 +29,10 @@ pub(crate) fn read(status: &ContainerStatus) -> String {
 
     let policy = status.annotations.get(POLICY_ANNOTATION).map(String::as_str);
     if message.is_empty() && policy == Some("FallbackToLogsOnError") && status.exit_code != 0 {
-        let log =
-            crate::shared::log_reader::strip_prefixes(&read_tail(Path::new(&status.log_path), LOG_WINDOW), None);
+        let log = crate::shared::log_reader::strip_prefixes(
+            &read_tail(Path::new(&status.log_path), LOG_WINDOW),
+            None,
+        );
         let length: usize = log.split_inclusive('\n').rev().take(LOG_LINES).map(str::len).sum();
         message = log[log.ceil_char_boundary(log.len() - length.min(LOG_BYTES))..].to_owned();
     }

@@ -17,15 +17,15 @@ use host::mount::Mounts;
 use host::process::LinuxRunner;
 use k8s_openapi::api::core::v1::Node;
 use offload::PathExt;
+use offload::keyed_lock::KeyedLock;
 use small_code::SpawnBoxed;
 use tokio::net::UnixListener;
 use transport::retry::Backoff;
-use offload::keyed_lock::KeyedLock;
 
 use self::device::{Cloud, Devices};
 use self::node::NodePlugin;
-use crate::shared::api::with_request_timeout;
 use crate::config::Config;
+use crate::shared::api::with_request_timeout;
 use crate::volumes::csi::messages::*;
 use crate::volumes::csi::{CsiManager, registration};
 

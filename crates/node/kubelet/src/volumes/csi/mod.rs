@@ -26,11 +26,11 @@ use api_client::Context;
 use grpc::{Connection, Error};
 use host::mount::Mounts;
 use k8s_openapi::api::storage::v1::CSIDriverSpec;
+use node_files::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
+use offload::keyed_lock::KeyedLock;
 use offload::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
-use offload::keyed_lock::KeyedLock;
-use node_files::paths::{Paths, UPSTREAM_ROOT, agent_dir_in};
 
 use crate::config::Config;
 use crate::shared::events::EventRecorder;

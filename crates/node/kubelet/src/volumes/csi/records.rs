@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use node_files::files;
+use node_files::paths::Paths;
 use offload::PathExt;
 use pod_rules::attachments;
 use serde::{Deserialize, Serialize};
 use small_code::StableSort;
-use node_files::files;
-use node_files::paths::Paths;
 
 const VOLUMES_DIR: &str = "volumes/kubernetes.io~csi";
 const MOUNT_DIR: &str = "mount";

@@ -12,11 +12,11 @@ use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver, CSINodeSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use kube::api::{Patch, PatchParams, PostParams};
+use node_files::paths::{UPSTREAM_ROOT, resolve_plugin_path};
 use serde_json::json;
 use small_code::CollectBTree;
 use tokio::sync::watch;
 use transport::retry::Backoff;
-use node_files::paths::{UPSTREAM_ROOT, resolve_plugin_path};
 
 use super::messages::*;
 use super::{CsiManager, Driver, INFO_TIMEOUT};

@@ -8,11 +8,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use node_files::files;
+use node_files::paths::unmount_and_remove;
 use offload::PathExt;
 use small_code::SpawnBoxed;
 use transport::retry::Backoff;
-use node_files::files;
-use node_files::paths::unmount_and_remove;
 
 use super::calls::{VolumeLock, is_final};
 use super::messages::{Empty, NodeStageVolumeRequest, NodeTeardownRequest};

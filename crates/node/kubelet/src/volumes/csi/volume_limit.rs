@@ -10,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::messages::{Empty, NodeGetInfoResponse};
 use super::{CsiManager, INFO_TIMEOUT};
-use crate::shared::api::with_request_timeout;
 use crate::rules::pod::clamped_seconds;
+use crate::shared::api::with_request_timeout;
 
 /// Zero means that there is no limit.
 pub(super) fn allocatable(info: &NodeGetInfoResponse) -> Option<VolumeNodeResources> {

@@ -11,18 +11,18 @@ use api_client::Api;
 use api_client::api::Object;
 use k8s_openapi::api::core::v1::{Node, Pod, Secret};
 use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachment};
+use node_files::paths::unmount_and_remove;
 use pod_rules::attachments;
 use serde_json::json;
 use tokio::time::Instant;
-use node_files::paths::unmount_and_remove;
 
 use super::calls::{VolumeLock, is_final};
 use super::messages::*;
 use super::records::{self, PodVolume, Publication, VolumeRecord};
 use super::source::{CsiVolume, Map, SecretName};
 use super::{CHECK_INTERVAL, CsiManager, Driver, UnregisteredDriver};
-use crate::shared::api::{REQUEST_TIMEOUT, with_request_timeout};
 use crate::rules::pod::{name, namespace, spec, uid};
+use crate::shared::api::{REQUEST_TIMEOUT, with_request_timeout};
 use crate::shared::tokens;
 use crate::volumes::ownership::{ChangePolicy, apply_fs_group};
 

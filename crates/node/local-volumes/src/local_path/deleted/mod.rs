@@ -181,6 +181,7 @@ fn choose_base(volume: &PersistentVolume, directory: &Path) -> io::Result<PathBu
 }
 
 impl DeletedVolumes {
+    /// Reads nothing yet. Events are recorded about the Node `node_name`.
     pub fn new(
         context: Context,
         node_name: &str,

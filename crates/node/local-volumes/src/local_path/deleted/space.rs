@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use host::system::Disk;
-use pod_rules::volume_usage::{Amount, Resource};
 use pod_rules::eviction::{Signal, Threshold};
+use pod_rules::volume_usage::{Amount, Resource};
 
 /// The fastest writer that is noticed in time, per second.
 const FASTEST_WRITER: Amount = Amount { bytes: 1 << 30, inodes: 100_000 };
@@ -14,6 +14,7 @@ const MAX_INTERVAL: Duration = Duration::from_secs(10);
 /// The levels at which the kubelet acts on a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
+    /// The eviction thresholds.
     pub thresholds: Vec<Threshold>,
 }
 

@@ -6,8 +6,8 @@ use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use jiff::Timestamp;
 use pod_rules::deleted_volumes::RETENTION;
-use serde_json::json;
 use pod_rules::eviction::{Amount, Signal, Threshold};
+use serde_json::json;
 
 use super::purger::Step;
 use super::*;

@@ -16,6 +16,7 @@ use api_client::{Api, Context, ObjectKey};
 use api_machinery::VERSION;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
+use node_files::paths::Paths;
 use offload::PathExt;
 use pod_rules::path_pattern::OWNERS_DIRECTORY;
 use pod_rules::volume_usage::{self, Amount, DiskName, USAGE, Usage};
@@ -23,7 +24,6 @@ use pod_rules::volumes::annotation;
 use serde_json::json;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
-use node_files::paths::Paths;
 
 use self::survey::{Listing, Measurement, Survey};
 
@@ -37,10 +37,12 @@ const MAX_DIRECTORIES: usize = 10_000;
 /// The disks whose pressure evicts pods, as the eviction manager sees them.
 pub type EvictingDisks = BTreeMap<DiskName, EvictingDisk>;
 
+/// A disk as the eviction manager last saw it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EvictingDisk {
     /// As in the mount table, where the subvolumes of one btrfs have the same.
     pub device: String,
+    /// Its capacity and levels.
     pub state: volume_usage::Disk,
 }
 
@@ -52,11 +54,17 @@ enum Finished {
     Measurement(PathBuf, io::Result<Measurement>),
 }
 
+/// Measures this node's local-path volumes, and publishes their usage.
 pub struct UsagePublisher {
+    /// The node's client and tasks.
     pub context: Context,
+    /// Watches this Node.
     pub own_node: Informer<Node>,
+    /// Its name.
     pub node_name: String,
+    /// The node's files.
     pub paths: Paths,
+    /// What the eviction manager sees.
     pub disks: watch::Receiver<EvictingDisks>,
 }
 

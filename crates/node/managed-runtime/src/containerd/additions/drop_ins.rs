@@ -66,6 +66,7 @@ impl super::ContainerdAdditions {
         self.drop_ins.iter().any(|setting| setting.key == key)
     }
 
+    /// Whether a drop-in chooses the handler of pods without a RuntimeClass.
     pub fn sets_default_runtime(&self) -> bool {
         self.drop_ins.iter().any(|setting| setting.is_cri(&["containerd", "default_runtime_name"]))
     }

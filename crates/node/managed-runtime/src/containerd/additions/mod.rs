@@ -27,7 +27,8 @@ pub struct ContainerdAdditions {
     /// The text of each `hosts.toml`, by the name of its directory.
     hosts: BTreeMap<String, String>,
     credentials: Document,
-    pub(crate) rewrites: Rewrites,
+    /// The rules that rename repositories on mirrors, which containerd cannot apply.
+    pub rewrites: Rewrites,
     /// In the order in which they override each other.
     drop_ins: Vec<DropInSetting>,
     /// About the entries of `registries.yaml` that cannot be used.

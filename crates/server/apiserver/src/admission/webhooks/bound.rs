@@ -13,10 +13,10 @@ use serde_json::Value;
 use super::matching::MatchCriteria;
 use super::params::{self, ConfigurationError, ParamKind};
 use super::subject::Subject;
-use crate::storage::catalog::Catalog;
 use crate::conversion::Converter;
-use crate::types::Lookup;
+use crate::storage::catalog::Catalog;
 use crate::storage::watch::Cache;
+use crate::types::Lookup;
 
 /// A policy with its bindings.
 pub struct BoundPolicy {

@@ -14,15 +14,15 @@ use super::bound::{self, BoundPolicy};
 use super::hook::{self, Hook};
 use super::source::Compiled;
 use super::subject::Subject;
+use crate::call::decode;
 use crate::call::{AdmissionAttributes, ResourceCall};
 use crate::conversion::Converter;
-use crate::call::decode;
 use crate::egress::Routes;
 use crate::egress::webhook::{AggregatedCaller, CallOptions};
+use crate::storage::watch::Cache;
 use crate::types::endpoint::Endpoint;
 use crate::types::metrics::AdmissionPhase;
 use crate::types::{Gate, Operation};
-use crate::storage::watch::Cache;
 
 /// Once all warnings together exceed this many characters, further ones are truncated.
 const MAX_WARNING_CHARS: usize = 4096;

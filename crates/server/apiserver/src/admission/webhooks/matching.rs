@@ -13,8 +13,8 @@ use serde_json::Value;
 
 use super::subject::Subject;
 use crate::storage::catalog::Catalog;
-use crate::types::{Lookup, Operation};
 use crate::storage::watch::Cache;
+use crate::types::{Lookup, Operation};
 
 const ADMISSION_GROUP: &str = "admissionregistration.k8s.io";
 

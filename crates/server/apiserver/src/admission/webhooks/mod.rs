@@ -41,10 +41,10 @@ use self::subject::Subject;
 use crate::call::AdmissionAttributes;
 use crate::egress::webhook;
 use crate::egress::webhook_pods::{self, NotRunning, Pods};
+use crate::types::Operation;
 use crate::types::endpoint::{Endpoint, Target};
 use crate::types::metrics::{AdmissionPhase, AdmissionStep, WebhookResult, add_webhook_time};
 use crate::types::telemetry;
-use crate::types::Operation;
 use crate::types::webhook_stand_in::{WebhookCall, WebhookStandIn};
 
 enum CallOutcome {

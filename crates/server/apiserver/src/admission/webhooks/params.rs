@@ -11,12 +11,12 @@ use serde_json::Value;
 
 use super::subject::Subject;
 use crate::call::ResourceCall;
-use crate::storage::catalog::Catalog;
 use crate::conversion::Converter;
 use crate::limits::memory::estimate;
+use crate::storage::catalog::Catalog;
 use crate::storage::keys;
-use crate::types::Lookup;
 use crate::storage::watch::Cache;
+use crate::types::Lookup;
 
 /// The memory of the parameters that one binding selects.
 const MAX_PARAMS_BYTES: usize = 32 << 20;

@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::auth::authn::user_value;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
-use crate::storage::catalog::Catalog;
 use crate::conversion::Converter;
+use crate::storage::catalog::Catalog;
 use crate::types::{Operation, UserInfo};
 
 /// The write being admitted.

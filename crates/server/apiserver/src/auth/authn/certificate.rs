@@ -15,8 +15,8 @@ use pki::certificate_time;
 use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::types::metrics::CERTIFICATE_EXPIRATION;
 use crate::types::UserInfo;
+use crate::types::metrics::CERTIFICATE_EXPIRATION;
 
 /// The user and the validity period of a client certificate.
 #[derive(Clone, Debug)]

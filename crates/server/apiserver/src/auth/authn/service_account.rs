@@ -9,9 +9,9 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use super::{AUTHENTICATED, Authenticator, TokenFailure, legacy_token, metrics};
-use crate::types::telemetry;
 use crate::auth::tokens::{Claims, LEEWAY_SECONDS, Reference};
 use crate::types::UserInfo;
+use crate::types::telemetry;
 
 pub fn account_user(namespace: &str, name: &str, uid: &str) -> UserInfo {
     let namespace_group = ["system:serviceaccounts:", namespace].concat();

@@ -10,8 +10,8 @@ use api_machinery::value_ext::ValueExt;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use crate::types::references::node_name;
 use crate::auth::tokens::{Claims, KubernetesClaim, Reference, Tokens};
+use crate::types::references::node_name;
 use crate::types::{DEFAULT_TOKEN_SECONDS, Lookup};
 
 const GROUP: &str = "authentication.k8s.io";

@@ -22,8 +22,8 @@ use serde_json::Value;
 
 use crate::call::ResourceCall;
 use crate::limits::memory::{self, Claim, Reservation, Tenant, Uploads, estimate};
-use crate::types::telemetry;
 use crate::types::RequestBody;
+use crate::types::telemetry;
 
 /// The limit on warnings in one response.
 pub const MAX_WARNINGS: usize = 50;

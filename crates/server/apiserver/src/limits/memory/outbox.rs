@@ -24,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::tenant::{STRIPES, Tenant};
-use crate::types::body::intercepted_after;
 use crate::types::Body;
+use crate::types::body::intercepted_after;
 
 /// Complete responses up to this size are bounded by their number alone.
 const MAX_UNCHARGED_BYTES: u64 = 4 << 10;
@@ -304,8 +304,8 @@ mod tests {
     use http_body::Frame;
 
     use super::*;
-    use crate::types::body::full;
     use crate::types::BoxError;
+    use crate::types::body::full;
 
     const MIB: usize = 1 << 20;
     const USER: Tenant = Tenant { id: 1, is_system: false };

@@ -134,8 +134,8 @@ mod tests {
     use futures::StreamExt;
 
     use super::*;
-    use crate::types::body::full;
     use crate::types::BoxError;
+    use crate::types::body::full;
 
     const MIB: usize = 1 << 20;
 

@@ -8,10 +8,10 @@ use rustls::ClientConfig;
 use rustls::client::ResolvesClientCert;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 
+use crate::auth::tls::TlsError;
 use crate::egress::Routes;
 use crate::types::endpoint::{ClientConfigError, Endpoint};
 use crate::types::lifecycle::Lifecycle;
-use crate::auth::tls::TlsError;
 
 /// The client certificate with which this server identifies itself to aggregated API servers.
 #[derive(Clone)]

@@ -26,8 +26,8 @@ use super::local::{self, GROUP, PLURAL};
 use super::remote::{BackendDiscovery, RemoteApiService};
 use crate::egress::service::SERVICE_NAME;
 use crate::storage::loopback::{self, ControllerContext};
-use crate::types::metrics::UNAVAILABLE_API_SERVICES;
 use crate::storage::watch::{CachedObject, ResourceCache, Selection};
+use crate::types::metrics::UNAVAILABLE_API_SERVICES;
 
 const PATH: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 /// How often an available backend is probed.

@@ -10,9 +10,9 @@ use super::discovery;
 use super::local::{GROUP, PLURAL};
 use super::remote::RemoteApiService;
 use crate::storage::catalog::Catalog;
-use crate::types::discovery::RootDiscovery;
-use crate::types::RequestInfo;
 use crate::storage::watch::{Cache, ResourceCache, Selection};
+use crate::types::RequestInfo;
+use crate::types::discovery::RootDiscovery;
 
 /// By group and version.
 type RemoteApiServices = BTreeMap<(Arc<str>, Arc<str>), Arc<RemoteApiService>>;

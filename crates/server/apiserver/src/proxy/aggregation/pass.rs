@@ -15,9 +15,9 @@ use tokio::time::Instant;
 
 use super::client::BackendClient;
 use super::remote::{DISCOVERY_TIMEOUT, RemoteApiService};
-use crate::types::body::{intercepted, with_guard};
 use crate::exchange::{ExchangeError, Exchanged};
 use crate::proxy::{client_response, headers, relay_upgraded, streams, take_upgrade, unreachable_error};
+use crate::types::body::{intercepted, with_guard};
 use crate::types::{Body, PeerAddress, Permit, RequestBody, RequestInfo, UserInfo};
 
 /// The timeout for the response headers of a long-running request.

@@ -14,10 +14,10 @@ use serde_json::Value;
 
 use super::client::BackendClient;
 use crate::auth::authn::front_proxy;
-use crate::types::body::full;
 use crate::egress::client::client_for;
-use crate::types::endpoint::{ClientConfigError, Endpoint};
 use crate::exchange::Exchanged;
+use crate::types::body::full;
+use crate::types::endpoint::{ClientConfigError, Endpoint};
 use crate::types::{RequestBody, UserInfo};
 
 /// The timeout of requests for discovery, and of this server's own for OpenAPI documents.

@@ -18,8 +18,8 @@ use super::records::{encode, key_of};
 use crate::auth::authn::{ClientCertificate, usable_token_ids};
 use crate::auth::authz::node::user_of_node;
 use crate::storage::store_error;
-use crate::types::Lookup;
 use crate::storage::watch::CachedObject;
+use crate::types::Lookup;
 
 /// Whoever signs for another name could otherwise bring a revoked certificate back, by putting it into a CSR.
 const CLIENT_SIGNERS: [&str; 2] =

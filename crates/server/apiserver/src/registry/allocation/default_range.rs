@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use super::addresses;
 use super::allocator::ServiceAllocator;
-use crate::types::error::StartError;
 use crate::storage::loopback::{ControllerContext, json_request};
+use crate::types::error::StartError;
 
 const NAME: &str = "kubernetes";
 const PATH: &str = "/apis/networking.k8s.io/v1/servicecidrs/kubernetes";

@@ -13,8 +13,8 @@ use store::{Compare, Item, ListOptions};
 use super::addresses::required_cache;
 use super::allocator::{Assigned, ServiceAllocator, ServiceWrite, allocation_error, pick_upper};
 use super::bitmaps::{Bitmaps, Slot};
-use crate::storage::{self, Committed, store_error};
 use crate::storage::keys::prefix_of;
+use crate::storage::{self, Committed, store_error};
 
 const PREFIX: &str = "/skiff/allocations/node-ports/";
 /// Written with each removal of a leaked allocation.

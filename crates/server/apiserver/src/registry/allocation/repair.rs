@@ -22,9 +22,9 @@ use super::addresses::{self, GROUP, is_allocatable, is_managed, parent_service_k
 use super::allocator::{Assigned, ServiceAllocator};
 use super::bitmaps::Bitmaps;
 use super::ports;
-use crate::storage::loopback::json_request;
 use crate::storage;
 use crate::storage::keys::prefix_of;
+use crate::storage::loopback::json_request;
 use crate::storage::watch::{CachedObject, Event, NextEvents, ResourceCache, Selection};
 
 /// The interval between full comparisons, as upstream.

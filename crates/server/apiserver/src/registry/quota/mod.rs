@@ -22,9 +22,9 @@ use self::evaluate::{Cost, QuotaError, Uncovered};
 use super::context::{Registry, SERVER_FIELD_MANAGER, status_call};
 use super::field_manager::FieldManager;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
+use crate::storage::watch::{CachedObject, Selection};
 use crate::storage::{self, Committed, StorageBackend, store_error};
 use crate::types::{Lookup, Operation};
-use crate::storage::watch::{CachedObject, Selection};
 
 /// Attempts while other servers or the controller update the same quotas.
 const MAX_ATTEMPTS: usize = 64;

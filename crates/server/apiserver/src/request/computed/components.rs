@@ -12,8 +12,8 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use crate::storage::StorageBackend;
-use crate::types::Lookup;
 use crate::storage::watch::Cache;
+use crate::types::Lookup;
 
 /// Component names and their leader election Leases.
 const ELECTED_COMPONENTS: [(&str, &str); 2] =

@@ -18,9 +18,9 @@ use small_code::CollectBTree;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-use crate::types::body::full;
 use crate::egress::webhook;
 use crate::proxy::KubeletClient;
+use crate::types::body::full;
 
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// The timeout for a kubelet's whole response.

@@ -14,8 +14,8 @@ use small_code::CollectBTree;
 
 use super::summaries::{PodStats, ResourceStats, Summary, SummaryCache};
 use crate::proxy::KubeletClient;
-use crate::types::references::node_name;
 use crate::storage::watch::{Cache, Selection};
+use crate::types::references::node_name;
 
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
 /// The window over which kubelets measure CPU usage.

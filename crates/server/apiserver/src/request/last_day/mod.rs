@@ -13,9 +13,9 @@ use api_machinery::status::ApiError;
 use self::nodes::Selector;
 use self::records::{LastDay, Subject};
 use crate::call::{Call, ResourceCall};
-use crate::types::history::THIS_SERVER;
 use crate::proxy::KubeletClient;
 use crate::registry::{self, Registry, Reply, last_known};
+use crate::types::history::THIS_SERVER;
 use crate::types::{Lookup, RequestInfo};
 
 pub(crate) const PARAMETER: &str = "lastDay";

@@ -18,11 +18,11 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::records::{Absence, LastDay, MissingNode};
-use crate::types::body::full;
 use crate::egress::webhook;
 use crate::proxy::{KubeletClient, query_of};
-use crate::types::{Lookup, RequestInfo};
 use crate::storage::watch::Selection;
+use crate::types::body::full;
+use crate::types::{Lookup, RequestInfo};
 
 /// For all nodes together.
 const READ_TIMEOUT: Duration = Duration::from_secs(8);

@@ -5,12 +5,12 @@ use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
 use http::{Response, StatusCode};
 
-use crate::types::body::full;
 use crate::call::Call;
 use crate::call::negotiate::Accept;
-use crate::types::discovery::TaggedDocument;
 use crate::response::encode;
 use crate::types::Body;
+use crate::types::body::full;
+use crate::types::discovery::TaggedDocument;
 
 /// The document, or 304 if the client has this version.
 pub fn respond(document: &TaggedDocument, call: &Call, media: &'static str) -> Response<Body> {

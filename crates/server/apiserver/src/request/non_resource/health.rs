@@ -7,11 +7,11 @@ use instrumentation::Component;
 use store::{Space, StoreError};
 
 use crate::call::Call;
-use crate::types::lifecycle::Lifecycle;
 use crate::response::encode;
 use crate::storage::StorageBackend;
-use crate::types::Body;
 use crate::storage::watch::Cache;
+use crate::types::Body;
+use crate::types::lifecycle::Lifecycle;
 
 /// The steps of the server's start, each under the names that upstream has for the same work.
 const STARTUP_CHECKS: [&str; 21] = [

@@ -9,9 +9,9 @@ use instrumentation::{API_SERVER, Component, Kind, Page, write_build_info};
 
 use super::health::{self, HealthChecks};
 use crate::proxy::aggregation::local::{GROUP, PLURAL};
+use crate::storage::watch::{Cache, Selection};
 use crate::types::body;
 use crate::types::{Body, BoxError};
-use crate::storage::watch::{Cache, Selection};
 
 /// Serves `/metrics`. The page has megabytes, so it is written as the client reads it.
 pub fn serve(cache: &Cache, version: &str) -> Response<Body> {

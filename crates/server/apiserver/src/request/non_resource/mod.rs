@@ -17,15 +17,15 @@ use serde_json::{Value, json};
 
 pub use self::health::HealthChecks;
 pub use self::openapi::OpenApi;
-use crate::proxy::aggregation::ApiServiceIndex;
 use crate::call::Call;
 use crate::call::negotiate::{self, Accept};
-use crate::storage::catalog::Catalog;
-use crate::types::discovery::TaggedDocument;
+use crate::proxy::aggregation::ApiServiceIndex;
 use crate::request::dump::{self, DumpSource};
 use crate::response::encode;
-use crate::types::{Body, Gate};
+use crate::storage::catalog::Catalog;
 use crate::storage::watch::Cache;
+use crate::types::discovery::TaggedDocument;
+use crate::types::{Body, Gate};
 
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 

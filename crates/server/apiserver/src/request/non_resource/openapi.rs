@@ -15,13 +15,13 @@ use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
 use super::etag;
-use crate::proxy::aggregation::{self, AggregatedRequest, ApiServiceIndex, BackendClient, RemoteApiService};
-use crate::types::body::full;
 use crate::call::Call;
+use crate::proxy::aggregation::{self, AggregatedRequest, ApiServiceIndex, BackendClient, RemoteApiService};
 use crate::storage::catalog::Group;
+use crate::storage::watch::Cache;
+use crate::types::body::full;
 use crate::types::discovery::TaggedDocument;
 use crate::types::{Body, Permit};
-use crate::storage::watch::Cache;
 
 const JSON: &str = "application/json";
 /// The media type with which clients request the v2 document as protobuf.

@@ -15,10 +15,10 @@ use small_code::StableSort;
 use tokio::time::Instant;
 
 use crate::server::bootstrap::{Bootstrap, ensure, kubernetes_endpoints, resolve_kind};
-use crate::types::error::StartError;
 use crate::storage::loopback::{json_request, merge_patch};
-use crate::types::server_leases::{IDENTITY, IDENTITY_LABEL, PORT_ANNOTATION, ServerLease, parse_lease};
 use crate::storage::watch::{ResourceCache, Selection};
+use crate::types::error::StartError;
+use crate::types::server_leases::{IDENTITY, IDENTITY_LABEL, PORT_ANNOTATION, ServerLease, parse_lease};
 
 /// A server that has not renewed its Lease for this long is considered gone.
 const LEASE_DURATION: Duration = Duration::from_secs(15);

@@ -13,10 +13,10 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::storage::loopback::ControllerContext;
-use crate::storage::{self, Committed, StorageBackend};
 use crate::storage::keys;
+use crate::storage::loopback::ControllerContext;
 use crate::storage::watch::{CachedObject, Selection};
+use crate::storage::{self, Committed, StorageBackend};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(300);
 /// Concurrent deletions, which the store batches into few writes.

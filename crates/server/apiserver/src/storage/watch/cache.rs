@@ -28,9 +28,9 @@ use super::retention::Retention;
 use super::selection::Selection;
 use crate::storage::catalog::Catalog;
 use crate::storage::crd::{CRD_PREFIX, Crd};
-use crate::types::name_index::{NameIndex, is_same};
-use crate::storage::store_error;
 use crate::storage::keys::{ACCESS, REGISTRY, prefix_of, prefix_splits};
+use crate::storage::store_error;
+use crate::types::name_index::{NameIndex, is_same};
 
 /// How long a read waits for the cache to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);

@@ -146,7 +146,8 @@ mod tests {
 
     #[test]
     fn an_unused_index_is_dropped() {
-        let resource = crate::storage::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
+        let resource =
+            crate::storage::catalog::Catalog::built_in().find("", "v1", "pods").expect("pods").clone();
         let pod = |node: &str, revision| {
             let text =
                 format!(r#"{{"metadata":{{"name":"p","namespace":"n"}},"spec":{{"nodeName":"{node}"}}}}"#);

@@ -689,5 +689,5 @@ impl Drop for Subscription {
 }
 
 #[cfg(test)]
-#[path = "../../watch/resource_tests.rs"]
+#[path = "resource_tests.rs"]
 mod tests;

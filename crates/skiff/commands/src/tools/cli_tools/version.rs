@@ -23,7 +23,8 @@ enum Output {
 
 /// The command's output. Its first line of text equals that of `skiff --version`.
 pub fn text(flags: &VersionFlags) -> Result<String> {
-    let build = host::process::build_id::of(&std::env::current_exe()?).context("cannot read this executable")?;
+    let build =
+        host::process::build_id::of(&std::env::current_exe()?).context("cannot read this executable")?;
     let kubernetes = VERSION.split('+').next().unwrap_or(VERSION);
     let platform = format!("linux/{}", host::system::architecture(std::env::consts::ARCH));
 

@@ -3,7 +3,10 @@
 use std::net::Ipv4Addr;
 
 use super::{Change, Destination, Load, Scheduling, VirtualService};
-use crate::network::netlink::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, attributes, find_attribute, put_attribute, put_generic_message, put_string};
+use crate::network::netlink::{
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, attributes, find_attribute, put_attribute,
+    put_generic_message, put_string,
+};
 
 /// The generic netlink family's name; the kernel assigns its ID.
 pub(super) const NAME: &str = "IPVS";

@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use rustix::net::netlink::NETFILTER;
 
 use crate::network::ip_family::IpFamily;
-use crate::network::netlink::{self, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, find_attribute};
+use crate::network::netlink::{
+    self, NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, Socket, find_attribute,
+};
 
 // From linux/netfilter/nfnetlink_conntrack.h. The high byte of a message type is the subsystem.
 const IPCTNL_MSG_CT_GET: u16 = 0x101;

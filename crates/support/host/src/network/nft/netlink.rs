@@ -10,7 +10,10 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use crate::network::ip_family::IpFamily;
-use crate::network::netlink::{self, Message, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, Socket, attributes, messages, put_attribute, put_string};
+use crate::network::netlink::{
+    self, Message, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, Socket, attributes, messages,
+    put_attribute, put_string,
+};
 
 /// The family of a table.
 #[derive(Clone, Copy, Debug)]

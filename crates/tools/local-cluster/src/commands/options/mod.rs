@@ -19,11 +19,11 @@ use offload::PathExt;
 use pod_network::options::PodNetwork;
 use serde::Deserialize;
 
-use crate::layout::{self, Description, FORMAT, MAX_NODES, NO_POD_NETWORK, NodeArgument};
 use crate::layout::mappings::{MAX_PORTS, PublishedPort, Volume, parse_listen_address, resolve_path};
 use crate::layout::subnet::Subnet;
-use crate::owner::sudo::Caller;
+use crate::layout::{self, Description, FORMAT, MAX_NODES, NO_POD_NETWORK, NodeArgument};
 use crate::network::loopback;
+use crate::owner::sudo::Caller;
 use crate::progress;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;

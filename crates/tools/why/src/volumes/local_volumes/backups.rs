@@ -8,13 +8,13 @@ use pod_rules::volume_status::{self, Action, Failure, Protection, Status};
 use pod_rules::{local_path, volumes};
 
 use super::{command, destination, is_node_lost, name, namespace};
-use crate::volumes::backup_state::{Flaw, Restorable, flaws};
+use crate::explanation::Cause;
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::ObjectName;
-use crate::explanation::Cause;
 use crate::explanation::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, format_seconds};
 use crate::text::{Quoted, Text};
+use crate::volumes::backup_state::{Flaw, Restorable, flaws};
 
 /// A backup may wait this long for those of other volumes.
 const MAX_DELAY_SECONDS: i64 = 6 * 3600;

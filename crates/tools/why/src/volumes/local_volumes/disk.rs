@@ -11,11 +11,11 @@ use small_code::StableSort;
 use super::{command, destination, label, name, namespace};
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::culprit::ObjectName;
-use crate::snapshot::evidence::Request;
+use crate::explanation::remedy::Effect;
 use crate::explanation::{Cause, object_label};
 use crate::general::log_lines::mentions;
+use crate::snapshot::evidence::Request;
 use crate::snapshot::node_state;
-use crate::explanation::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, decode_as, format_bytes, node_named};
 use crate::text::Text;
 

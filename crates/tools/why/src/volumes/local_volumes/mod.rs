@@ -15,9 +15,9 @@ use pod_rules::volume_status::{self, Action};
 use pod_rules::volumes;
 
 use crate::explanation::culprit;
+use crate::explanation::remedy::Effect;
 use crate::explanation::{Cause, Diagnosis};
 use crate::snapshot::node_state;
-use crate::explanation::remedy::Effect;
 use crate::snapshot::{ClusterSnapshot, node_named};
 use crate::text::{Quoted, Text};
 

@@ -6,12 +6,12 @@ use pod_rules::{status, volumes};
 
 use super::backups::{self, Offer};
 use super::{command, destination, is_node_lost, label, name, namespace};
+use crate::explanation::Cause;
 use crate::explanation::advice::{Name, advice};
 use crate::explanation::cause_kind::CauseKind;
 use crate::explanation::culprit::{self, ObjectName};
-use crate::explanation::Cause;
-use crate::snapshot::node_state;
 use crate::explanation::remedy::Effect;
+use crate::snapshot::node_state;
 use crate::snapshot::{ClusterSnapshot, MAX_PARTS, node_named, pvc_named, uses_pvc};
 use crate::text::Text;
 

@@ -9,9 +9,9 @@ use jiff::Timestamp;
 use managed_runtime::archive::PAUSE_IMAGE;
 
 use super::processes::OpenFiles;
-use crate::rules::podspec::PodCgroupNames;
 use crate::node::stats::summary::is_virtual_interface;
 use crate::node::stats::{PodSample, Sample};
+use crate::rules::podspec::PodCgroupNames;
 
 const ROOT: &str = "/";
 

@@ -9,8 +9,8 @@ use offload::PathExt;
 
 use super::cgroups::Cgroup;
 use super::start_family;
-use crate::shared::metrics::Page;
 use crate::node::stats::disks::read_or_log;
+use crate::shared::metrics::Page;
 
 /// The unit of sizes in `/proc/diskstats`.
 const SECTOR_BYTES: u64 = 512;

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use crate::node::stats::Sample;
 use crate::resources::cpu_manager::topology::{Level, Topology};
 use crate::rules::cpu_set::{SYSFS_DEVICES, machine_with_online_cpus};
 use crate::shared::metrics::{Kind, Page};
-use crate::node::stats::Sample;
 
 pub(super) fn write(page: &mut Page, sample: &Sample) -> io::Result<()> {
     let machine = machine_with_online_cpus()?;

@@ -14,8 +14,8 @@ use std::io;
 use host::cgroup::Hierarchy;
 
 use super::Sample;
-use crate::shared::metrics::{Kind, Page};
 use crate::rules::podspec::PodCgroupNames;
+use crate::shared::metrics::{Kind, Page};
 
 /// Reads the kernel's counters for the pods of a sample. Blocks.
 pub(super) fn page(hierarchy: &Hierarchy, names: &PodCgroupNames, sample: &Sample) -> io::Result<String> {

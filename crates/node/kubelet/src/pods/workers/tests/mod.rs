@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use api_client::Context;
 use api_machinery::clock::Clock;
 use host::cgroup::{Driver, Freezer, Groups, Hierarchy};
-use serde_json::{Value, json};
 use pod_rules::eviction::Condition;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::config::Config;
-use crate::node::eviction::Conditions;
+use crate::containers::pleg::{PlegOutput, RuntimeHealth};
+use crate::containers::runtime_manager::UserNamespaceCounts;
 use crate::fake_api::FakeApi;
 use crate::kubelet::Kubelet;
+use crate::node::eviction::Conditions;
 use crate::rules::lifecycle::{EVICTED, NodeFacts};
-use crate::containers::pleg::{PlegOutput, RuntimeHealth};
-use crate::volumes::pod_pauses::PodPauser;
 use crate::rules::podspec::{ClusterFacts, NodeResources, PodCgroupNames};
 use crate::shared::runtime::fake::{FakeRuntime, Script};
-use crate::containers::runtime_manager::UserNamespaceCounts;
 use crate::shared::worker_registry::WorkerRegistry;
+use crate::volumes::pod_pauses::PodPauser;
 
 mod admission;
 mod cgroups;

@@ -5,7 +5,8 @@ use cri::messages::*;
 
 use super::*;
 
-const RUNNING_NODE: &str = include_str!("../../../../../../testing/e2e/fixtures/node-state/running-pods.json");
+const RUNNING_NODE: &str =
+    include_str!("../../../../../../testing/e2e/fixtures/node-state/running-pods.json");
 const RUNNING_NODE_OF_0_4: &str =
     include_str!("../../../../../../testing/e2e/fixtures/node-state/running-pods-f59f7a7e.json");
 
@@ -58,7 +59,9 @@ async fn containers_of_a_pod_with_pod_level_resources_keep_running() {
     assert_is_taken_over(RUNNING_NODE_OF_0_4).await;
 
     // A later resize needs the pod's limits as they were when the container was created.
-    assert!(RUNNING_NODE_OF_0_4.contains(&format!("\"{}\"", crate::rules::podspec::POD_RESOURCES_ANNOTATION)));
+    assert!(
+        RUNNING_NODE_OF_0_4.contains(&format!("\"{}\"", crate::rules::podspec::POD_RESOURCES_ANNOTATION))
+    );
 }
 
 async fn assert_is_taken_over(fixture: &str) {

@@ -24,11 +24,11 @@ use self::index::CrdIndex;
 use crate::call::negotiate::Accept;
 use crate::call::query::Query;
 use crate::call::{Call, ResourceCall};
+use crate::registry::{DeleteOptions, Registry, delete_object};
 use crate::storage::crd::Crd;
 use crate::storage::loopback::{self, ControllerContext};
-use crate::registry::{DeleteOptions, Registry, delete_object};
-use crate::types::{RequestInfo, Sender};
 use crate::storage::watch::{CachedObject, ResourceCache, Selection};
+use crate::types::{RequestInfo, Sender};
 
 const GROUP: &str = "apiextensions.k8s.io";
 const PLURAL: &str = "customresourcedefinitions";

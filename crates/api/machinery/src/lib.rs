@@ -54,5 +54,6 @@ pub use json::partial;
 pub use json::reprint;
 pub use json::scan;
 pub use json::untrusted_json;
+pub use text::image_name;
 pub use text::shell;
 pub use text::terminal;

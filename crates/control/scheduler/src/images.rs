@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_machinery::image_name::with_tag;
 use k8s_openapi::api::core::v1::{ContainerImage, Node};
 use pod_rules::partial::PartialPod;
 
@@ -35,12 +36,6 @@ pub fn of(pod: &PartialPod) -> Vec<String> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
     containers.filter_map(|container| Some(with_tag(container.image.as_deref()?))).collect()
-}
-
-/// A name without a tag means `latest`.
-fn with_tag(name: &str) -> String {
-    let last = name.rsplit('/').next().unwrap_or(name);
-    if last.contains(':') { name.to_owned() } else { format!("{name}:latest") }
 }
 
 fn node_images(node: Option<&Node>) -> &[ContainerImage] {

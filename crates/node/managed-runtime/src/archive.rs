@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use api_machinery::image_name::ImageName;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -69,7 +70,7 @@ impl Image {
         let manifest = manifest.to_string().into_bytes();
 
         let mut index_entry = oci_descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
-        let tag = self.name.rsplit_once(':').map_or("latest", |(_, tag)| tag);
+        let tag = ImageName::split(self.name).tag.unwrap_or("latest");
         index_entry["annotations"] = json!({
             "io.containerd.image.name": self.name,
             "org.opencontainers.image.ref.name": tag,

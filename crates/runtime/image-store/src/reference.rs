@@ -2,9 +2,11 @@
 
 use std::fmt;
 
+use api_machinery::image_name::ImageName;
+
 use crate::digest::Digest;
 use crate::error::{Error, Result};
-use crate::registries::{DOCKER_HUB, Host};
+use crate::registries::Host;
 
 const MAX_PATH_BYTES: usize = 255;
 const MAX_TAG_BYTES: usize = 128;
@@ -38,32 +40,20 @@ impl Version {
 impl Reference {
     pub fn parse(name: &str) -> Result<Reference> {
         let invalid = |reason| Error::InvalidReference { name: name.chars().take(512).collect(), reason };
-        let (tagged, digest) = match name.split_once('@') {
-            Some((tagged, digest)) => (tagged, Some(Digest::parse(digest)?)),
-            None => (name, None),
-        };
-        let (repository, tag) = match tagged.rsplit_once(':') {
-            // A colon before a slash belongs to the registry's port.
-            Some((repository, tag)) if !tag.contains('/') => (repository, tag),
-            _ => (tagged, "latest"),
-        };
+        let parts = ImageName::split(name);
+        let digest = parts.digest.map(Digest::parse).transpose()?;
+        let tag = parts.tag.unwrap_or("latest");
         if !is_valid_tag(tag) {
             return Err(invalid("a tag has up to 128 letters, digits, dots, dashes and underscores"));
         }
 
-        let (domain, path) = match repository.split_once('/') {
-            Some(("index.docker.io", path)) => (DOCKER_HUB, path),
-            Some((domain, path)) if is_domain(domain) => (domain, path),
-            _ => (DOCKER_HUB, repository),
-        };
-        if !is_valid_path(path) {
+        let (domain, path) = (parts.full_registry(), parts.full_path());
+        if !is_valid_path(parts.path) {
             return Err(invalid("a repository has up to 255 lower-case letters, digits and separators"));
         }
         let registry =
             Host::parse_concrete(domain).ok_or_else(|| invalid("a registry is HOST or HOST:PORT"))?;
 
-        let is_official = domain == DOCKER_HUB && !path.contains('/');
-        let path = if is_official { format!("library/{path}") } else { path.to_owned() };
         let version = match digest {
             Some(digest) => Version::Digest(digest),
             None => Version::Tag(tag.to_owned()),
@@ -83,10 +73,6 @@ impl fmt::Display for Reference {
             Version::Digest(digest) => write!(formatter, "{}@{digest}", self.repository),
         }
     }
-}
-
-fn is_domain(text: &str) -> bool {
-    text == "localhost" || text.contains(['.', ':']) || text.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
 fn is_valid_tag(tag: &str) -> bool {

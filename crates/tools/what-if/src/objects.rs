@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use api_machinery::image_name::ImageName;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use apiserver::catalog::Catalog;
@@ -187,8 +188,5 @@ pub fn port_number(port: &Value, containers: &[&Value]) -> Option<u64> {
 }
 
 pub fn registry_of(image: &str) -> &str {
-    match image.split_once('/') {
-        Some((registry, _)) if registry.contains(['.', ':']) => registry,
-        _ => "docker.io",
-    }
+    ImageName::split(image).full_registry()
 }

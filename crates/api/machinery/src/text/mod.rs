@@ -1,4 +1,5 @@
-//! Text for people: safe to print, and safe to paste.
+//! Small text formats that several crates read or write.
 
+pub mod image_name;
 pub mod shell;
 pub mod terminal;

@@ -9,13 +9,13 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use api_machinery::image_name::full_image_name;
 use anyhow::{Result, anyhow, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::Args;
 use futures::StreamExt as _;
 use futures::future::LocalBoxFuture;
 use kubelet::image_push::protocol::{Progress, Task};
-use kubelet::node_runtime::full_image_name;
 use small_code::StableSort;
 use tokio::time::Instant;
 

@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 
+use api_machinery::image_name::ImageName;
 use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
@@ -21,36 +22,17 @@ pub enum TraefikImage {
     Pinned(String),
 }
 
-/// The parts of `REPOSITORY:TAG@DIGEST`.
-struct Reference<'a> {
-    repository: &'a str,
-    tag: Option<&'a str>,
-    digest: Option<&'a str>,
-}
-
-impl Reference<'_> {
-    fn parse(image: &str) -> Reference<'_> {
-        let (name, digest) =
-            image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
-        match name.rsplit_once(':') {
-            // A registry's port is followed by a path.
-            Some((repository, tag)) if !tag.contains('/') => Reference { repository, tag: Some(tag), digest },
-            _ => Reference { repository: name, tag: None, digest },
-        }
-    }
-
-    /// The numbers of a tag such as `v3.7.1`, `3.7` or `v3.8.0-rc.1`.
-    fn version(&self) -> Option<Vec<u64>> {
-        let tag = self.tag?;
-        let numbers = tag.strip_prefix('v').unwrap_or(tag).split('-').next()?;
-        numbers.split('.').map(|number| number.parse().ok()).collect()
-    }
+/// The numbers of a tag such as `v3.7.1`, `3.7` or `v3.8.0-rc.1`.
+fn version_of(image: &str) -> Option<Vec<u64>> {
+    let tag = ImageName::split(image).tag?;
+    let numbers = tag.strip_prefix('v').unwrap_or(tag).split('-').next()?;
+    numbers.split('.').map(|number| number.parse().ok()).collect()
 }
 
 /// Compares the versions in two tags. `None` if they do not tell, as with a digest, `latest`, or `v3` beside `v3.7.1`.
 pub fn compare_versions(image: &str, other: &str) -> Option<Ordering> {
-    let version = Reference::parse(image).version()?;
-    let other_version = Reference::parse(other).version()?;
+    let version = version_of(image)?;
+    let other_version = version_of(other)?;
 
     match version.iter().zip(&other_version).find(|(own, other)| own != other) {
         Some((own, other)) => Some(own.cmp(other)),
@@ -66,8 +48,8 @@ pub(super) fn is_outdated(image: &str) -> bool {
 /// The image to run if nothing pins a version. `current` is the one that runs, or ran last.
 pub(super) fn choose_unpinned<'a>(current: Option<&'a str>, imported: Option<&'a str>) -> &'a str {
     let Some(current) = current.or(imported) else { return DEFAULT_IMAGE };
-    let is_imported = imported.map(Reference::parse).is_some_and(|imported| {
-        let current = Reference::parse(current);
+    let is_imported = imported.map(ImageName::split).is_some_and(|imported| {
+        let current = ImageName::split(current);
         current.tag == imported.tag && (current.tag.is_some() || current.digest == imported.digest)
     });
 
@@ -116,7 +98,7 @@ impl ImageValues {
             return base.to_owned();
         }
 
-        let base = Reference::parse(base);
+        let base = ImageName::split(base);
         let repository = match &self.registry {
             Some(registry) => format!("{registry}/{}", self.repository.as_deref().unwrap_or("traefik")),
             None => self.repository.as_deref().unwrap_or(base.repository).to_owned(),

@@ -3,6 +3,7 @@
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use api_machinery::image_name::with_tag;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
@@ -14,7 +15,6 @@ use offload::PathExt;
 use small_code::StableSort;
 
 use crate::images::archives::{ImageLoader, import_archive};
-use crate::images::image_names::with_tag;
 use crate::images::{gc, invalid_reference_reason, is_valid_reference};
 use crate::shared::runtime::Runtime;
 

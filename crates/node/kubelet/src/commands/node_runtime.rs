@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api_machinery::image_name::full_image_name;
 use anyhow::{Context as _, Result};
 use cri::messages::ContainerState;
 use managed_runtime::archive::PAUSE_IMAGE;
@@ -12,7 +13,6 @@ use small_code::CollectBTree;
 
 use crate::containers::host_shutdown::{GraceLimits, Hold, stop_containers};
 use crate::images::archives::{RECORD_FILE, read_image_names, read_outcome};
-pub use crate::images::image_names::full_image_name;
 use managed_runtime::choice::RuntimeChoice;
 
 use crate::images::gc::used_images;

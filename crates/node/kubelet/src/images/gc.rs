@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::image_name::ImageName;
 use api_client::events::EventType;
 use api_machinery::clock::Clock;
 use cri::messages::Image;
@@ -70,7 +71,7 @@ fn is_removable(settings: &ImageSettings, image: &Image) -> bool {
 }
 
 pub(crate) fn is_needed_by_node(image: &Image) -> bool {
-    let is_pause = |tag: &String| tag.rsplit('/').next().is_some_and(|name| name.starts_with("pause:"));
+    let is_pause = |tag: &String| ImageName::split(tag).base_name() == "pause";
     image.pinned || image.repo_tags.iter().any(is_pause)
 }
 

@@ -6,7 +6,6 @@
 pub(crate) mod archives;
 pub mod credentials;
 pub(crate) mod gc;
-pub(crate) mod image_names;
 mod pull_records;
 mod pull_secrets;
 pub mod push;
@@ -16,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::image_name::ImageName;
 use anyhow::{Context as _, anyhow, bail};
 use api_client::Context;
 use api_client::events::EventType;
@@ -120,25 +120,12 @@ impl<'a> ImageRequest<'a> {
 
 /// Whether this is a valid image reference: `[host[:port]/]path[:tag][@digest]`, with a lower-case path.
 pub(crate) fn is_valid_reference(name: &str) -> bool {
-    let (rest, digest) = split_suffix(name, '@');
-    let (host, tagged_path) = match rest.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
-        _ => ("", rest),
-    };
-    let (path, tag) = split_suffix(tagged_path, ':');
-
-    rest.len() <= 512
-        && is_valid_host(host)
+    let ImageName { repository, registry, path, tag, digest } = ImageName::split(name);
+    repository.len() <= 512
+        && registry.is_none_or(is_valid_host)
         && path.split('/').all(is_valid_path_component)
         && tag.is_none_or(is_valid_tag)
         && digest.is_none_or(is_valid_digest)
-}
-
-fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
-    match text.split_once(separator) {
-        Some((rest, suffix)) => (rest, Some(suffix)),
-        None => (text, None),
-    }
 }
 
 fn is_valid_host(host: &str) -> bool {
@@ -169,20 +156,12 @@ fn is_valid_digest(digest: &str) -> bool {
 
 /// As upstream, names the most common mistake, with the repository as Docker Hub would have it.
 pub(crate) fn invalid_reference_reason(name: &str) -> String {
-    let is_registry = |first: &str| {
-        first == "localhost" || first.contains(['.', ':']) || first.contains(char::is_uppercase)
-    };
-    let (registry, path) =
-        name.split_once('/').filter(|(first, _)| is_registry(first)).unwrap_or(("docker.io", name));
-
-    let repository = path.split(':').next().unwrap_or(path);
-    if !repository.contains(char::is_uppercase) {
-        return "invalid reference format".to_owned();
+    let path = ImageName::split(name).full_path();
+    if path.contains(char::is_uppercase) {
+        format!("invalid reference format: repository name ({path}) must be lowercase")
+    } else {
+        "invalid reference format".to_owned()
     }
-
-    let is_official = matches!(registry, "docker.io" | "index.docker.io") && !path.contains('/');
-    let namespace = if is_official { "library/" } else { "" };
-    format!("invalid reference format: repository name ({namespace}{repository}) must be lowercase")
 }
 
 impl ImageManager {

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use api_machinery::image_name::repository_of;
 use cri::messages::Image;
 use host::files::damage::{self, FileError, spare};
 use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
-use crate::images::credentials::repository_of;
 
 /// CI has a new token for each job. A pod whose credentials were forgotten only has to pull again.
 const MAX_HOLDERS: usize = 100;

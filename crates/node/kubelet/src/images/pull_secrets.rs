@@ -1,12 +1,13 @@
 //! Registry credentials for a pod's image pulls.
 
+use api_machinery::image_name::repository_of;
 use api_client::events::EventType;
 use k8s_openapi::api::core::v1::Pod;
 use prost::Message as _;
 use sha2::{Digest, Sha256};
 
 use super::ImageManager;
-use crate::images::credentials::{Credentials, credentials_in_secret, repository_of};
+use crate::images::credentials::{Credentials, credentials_in_secret};
 use crate::rules::pod::{namespace, spec};
 use crate::shared::object_cache::Cached;
 

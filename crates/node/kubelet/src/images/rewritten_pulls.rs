@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use api_machinery::image_name::repository_of;
 use cri::messages::{Image, PullImageRequest};
 use host::process::{Command, LinuxRunner, Runner as _};
 use managed_runtime::containerd::Layout;
@@ -12,7 +13,6 @@ use transport::retry::Backoff;
 
 use super::ImageManager;
 use crate::config::Config;
-use crate::images::credentials::repository_of;
 use crate::shared::runtime::Progress;
 
 /// containerd's CRI plugin learns of new names through events.

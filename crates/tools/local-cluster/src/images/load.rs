@@ -6,6 +6,7 @@ use std::io::{IsTerminal, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
+use api_machinery::image_name::with_tag;
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use host::process::{Command, LinuxRunner, Runner};
@@ -93,8 +94,7 @@ fn copy_source(source: &str, copy: &mut File) -> Result<()> {
 
 fn export_image(source: &str, copy: &mut File) -> Result<()> {
     // Without a tag, Docker would export every tag of the repository.
-    let has_tag = source.rsplit('/').next().is_some_and(|last| last.contains(':'));
-    let image = if has_tag { source.to_owned() } else { format!("{source}:latest") };
+    let image = with_tag(source);
     let engine = process::new_runtime()?.block_on(find_engine(&image))?;
 
     progress::note(&format!("exporting {image} from {engine} ..."));

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use api_machinery::image_name::full_image_name;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_machinery::terminal::escape;
-use kubelet::node_runtime::{NodeImage, NodeRuntime, full_image_name};
+use kubelet::node_runtime::{NodeImage, NodeRuntime};
 use tokio::time::Instant;
 use transport::retry::Backoff;
 

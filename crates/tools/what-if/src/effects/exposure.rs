@@ -1,5 +1,6 @@
 //! Addresses, ports and routes that work today and are taken away. `why` cannot see these, since it explains what exists.
 
+use api_machinery::image_name::ImageName;
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{meta, untrusted_json};
 use import::copy::Objects;
@@ -231,8 +232,8 @@ fn foreign_backend(comparison: &Comparison<'_>, service: &Value) -> Option<Text>
 }
 
 /// The name of a pod's first image, without its registry and version.
-fn program_of(pod: &Value) -> Option<&str> {
-    pod.str_at("/spec/containers/0/image").rsplit('/').next()?.split([':', '@']).next()
+fn program_of(pod: &Value) -> &str {
+    ImageName::split(pod.str_at("/spec/containers/0/image")).base_name()
 }
 
 fn target_ports<'a>(service: &Value, pods: &'a Samples) -> Vec<(&'a Subject, u64)> {

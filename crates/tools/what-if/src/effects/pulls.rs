@@ -1,5 +1,6 @@
 //! Whether new pods may fail to get their images, although they start in the copy.
 
+use api_machinery::image_name::ImageName;
 use api_machinery::meta;
 use api_machinery::value_ext::ValueExt;
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -178,8 +179,7 @@ fn named_secrets(pod: &Value) -> Vec<&str> {
 
 /// An image's name without its tag and digest.
 fn repository_of(image: &str) -> &str {
-    let name = image.split('@').next().unwrap_or(image);
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(repository, _)| repository)
+    ImageName::split(image).repository
 }
 
 /// The registry with the account or project, which usually decides whether an image is private.

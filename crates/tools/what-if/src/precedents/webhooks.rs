@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_machinery::image_name::ImageName;
 use api_machinery::meta;
 use api_machinery::selector::LabelSelector;
 use api_machinery::value_ext::ValueExt;
@@ -145,7 +146,7 @@ fn traits(pod: &Value) -> Vec<Text> {
 
     for container in containers(pod) {
         let image = container.str_field("image");
-        let last_part = image.rsplit('/').next().unwrap_or_default();
+        let name = ImageName::split(image);
         traits.push(text!("an image from {}", registry_of(image)));
         let capabilities = container.array_at("/securityContext/capabilities/add").iter();
         traits.extend(capabilities.map(|name| text!("the capability {}", name.str_or_empty())));
@@ -153,7 +154,7 @@ fn traits(pod: &Value) -> Vec<Text> {
         let security = |field| security_setting(pod, container, field);
         let resources = &container["resources"];
         possible.extend([
-            (last_part.ends_with(":latest") || !last_part.contains(':'), "the image tag latest"),
+            (name.lacks_version() || (name.tag == Some("latest") && name.digest.is_none()), "the image tag latest"),
             (!image.contains('@'), "an image without a digest"),
             (*security("privileged") == true, "a privileged container"),
             (*security("runAsUser") == 0, "runAsUser 0"),

@@ -1,5 +1,6 @@
 //! Explains why a container's image cannot be pulled.
 
+use api_machinery::image_name::ImageName;
 use api_machinery::untrusted_json;
 use api_machinery::value_ext::ValueExt;
 use serde_json::{Value, json};
@@ -236,5 +237,5 @@ fn without_defaults(image: &str) -> &str {
 
 /// The last part of an image's name, without its tag.
 fn repository(image: &str) -> &str {
-    image.rsplit('/').next().and_then(|name| name.split(':').next()).unwrap_or_default()
+    ImageName::split(image).base_name()
 }

@@ -2,6 +2,7 @@
 //!
 //! Admission adds the service account, the priority and default tolerations.
 
+use api_machinery::image_name::ImageName;
 use serde_json::{Value, json};
 
 use super::volumes::SOURCES;
@@ -154,20 +155,9 @@ fn default_divisor(field: Option<&mut Value>) {
 
 /// As in upstream's `SetDefaults_Container`: Always for `:latest` or no tag, and IfNotPresent otherwise.
 fn default_pull_policy(image: &str) -> &'static str {
-    let (name, digest) = match image.split_once('@') {
-        Some((name, digest)) => (name, Some(digest)),
-        None => (image, None),
-    };
-    if !is_repository(name.strip_suffix(":latest").unwrap_or(name)) {
-        return "IfNotPresent";
-    }
-
-    let last_component = name.rsplit('/').next().unwrap_or(name);
-    match (last_component.split_once(':'), digest) {
-        (Some((_, "latest")), _) if digest.is_none_or(is_digest) => "Always",
-        (None, None) => "Always",
-        _ => "IfNotPresent",
-    }
+    let name = ImageName::split(image);
+    let is_latest = name.lacks_version() || (name.tag == Some("latest") && name.digest.is_none_or(is_digest));
+    if is_latest && has_valid_repository(name) { "Always" } else { "IfNotPresent" }
 }
 
 fn is_digest(digest: &str) -> bool {
@@ -177,15 +167,13 @@ fn is_digest(digest: &str) -> bool {
     })
 }
 
-/// Whether a string is an image name without tag or digest. An unparsable name does not count as `latest`.
-fn is_repository(name: &str) -> bool {
+/// An unparsable name does not count as `latest`.
+fn has_valid_repository(image: ImageName<'_>) -> bool {
     const MAX_PATH: usize = 255;
 
     // A first component that is not a registry is part of the path.
-    let path = match name.split_once('/') {
-        Some((host, path)) if is_registry(host) => path,
-        _ => name,
-    };
+    let name = image.repository;
+    let path = if image.registry.is_some_and(is_registry) { image.path } else { name };
 
     let is_image_id = name.len() == 64 && name.bytes().all(|b| b.is_ascii_hexdigit());
     let implied_prefix = if name.contains('/') { "" } else { "library/" };
@@ -193,12 +181,6 @@ fn is_repository(name: &str) -> bool {
 }
 
 fn is_registry(host: &str) -> bool {
-    let looks_like_host =
-        host == "localhost" || host.contains(['.', ':']) || host.contains(char::is_uppercase);
-    if !looks_like_host {
-        return false;
-    }
-
     let (domain, port) = host.split_once(':').unwrap_or((host, "0"));
     let is_port = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
     host.starts_with('[') || is_port && domain.split('.').all(is_host_label)

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::image_name::full_image_name;
 use host::files::damage::{self, Format};
 use offload::{Mutex, PathExt};
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use tokio::time::Instant;
 use super::loader::ImageLoader;
 use super::names::read_image_names;
 use super::pushed::PushedImages;
-use crate::images::image_names::full_image_name;
 
 const FORMAT: u32 = 1;
 /// An archive that fails, or does not bring its image, is not read for every pod and attempt.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api_machinery::image_name::full_image_name;
 use anyhow::{Context as _, Result};
 use cri::messages::Image;
 use host::files::damage::{self, Format};
@@ -19,7 +20,6 @@ use small_code::CollectBTree;
 
 use super::separate_layers::LayerLoader;
 use super::{ImageLoader, fingerprint_of, import_archive, read_image_names};
-use crate::images::image_names::full_image_name;
 
 const FORMAT: u32 = 1;
 const LOCK_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,37 +1,15 @@
 //! The keyring: matches image repositories against the patterns that credentials are stored under. Pure.
 
+use api_machinery::image_name::{DOCKER_HUB, DOCKER_HUB_LEGACY};
 use cri::messages::AuthConfig;
 use small_code::StableSort;
-
-/// The default registry.
-const DOCKER_HUB: &str = "docker.io";
-/// The legacy key of its credentials.
-const DOCKER_HUB_LEGACY_KEY: &str = "index.docker.io";
-
-/// The full name of an image's repository, without tag and digest: `docker.io/library/nginx` for `nginx:1`.
-pub(crate) fn repository_of(image: &str) -> String {
-    let name = image.split_once('@').map_or(image, |(name, _)| name);
-    let (host, path) = match name.split_once('/') {
-        Some((host, path)) if host.contains(['.', ':']) || host == "localhost" => (host, path),
-        _ => (DOCKER_HUB, name),
-    };
-
-    let host = if host == DOCKER_HUB_LEGACY_KEY { DOCKER_HUB } else { host };
-    let path = path.split_once(':').map_or(path, |(path, _)| path);
-    let official = if host == DOCKER_HUB && !path.contains('/') { "library/" } else { "" };
-    format!("{host}/{official}{path}")
-}
-
-pub(super) fn registry_of(repository: &str) -> &str {
-    repository.split_once('/').map_or(repository, |(host, _)| host)
-}
 
 /// Whether a pattern such as `*.example.com:5000/team` matches a repository: each host label may have wildcards, the
 /// port must be equal, and the path is a prefix. See upstream's `URLsMatch`.
 pub(super) fn pattern_matches(pattern: &str, repository: &str) -> bool {
     let (host, path) = split_host_and_path(pattern);
     let (image_host, image_path) = split_host_and_path(repository);
-    if host == DOCKER_HUB_LEGACY_KEY && image_host == DOCKER_HUB {
+    if host == DOCKER_HUB_LEGACY && image_host == DOCKER_HUB {
         return image_path.starts_with(path);
     }
 
@@ -109,25 +87,12 @@ pub(super) fn server_pattern(server: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use api_machinery::image_name::repository_of;
     use k8s_openapi::ByteString;
     use k8s_openapi::api::core::v1::Secret;
 
     use super::*;
     use crate::images::credentials::credentials_in_secret;
-
-    #[test]
-    fn repositories_have_their_full_names() {
-        for (image, full) in [
-            ("nginx", "docker.io/library/nginx"),
-            ("nginx:1.2@sha256:00", "docker.io/library/nginx"),
-            ("team/app:1", "docker.io/team/app"),
-            ("index.docker.io/team/app", "docker.io/team/app"),
-            ("a.example:5000/team/app:1", "a.example:5000/team/app"),
-            ("localhost/app@sha256:00", "localhost/app"),
-        ] {
-            assert_eq!(repository_of(image), full, "{image}");
-        }
-    }
 
     #[test]
     fn patterns_match_hosts_by_label_and_paths_by_prefix() {

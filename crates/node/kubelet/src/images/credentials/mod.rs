@@ -8,7 +8,6 @@ mod provider;
 use cri::messages::AuthConfig;
 
 pub(crate) use docker_config::{NodeDockerConfig, credentials_in_secret};
-pub(crate) use keyring::repository_of;
 pub(crate) use provider::CredentialProviders;
 
 #[derive(Debug, Clone)]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::image_name::ImageName;
 use anyhow::{anyhow, bail};
 use api_client::Context;
 use api_machinery::duration::parse_nanoseconds;
@@ -123,7 +124,7 @@ impl CacheKeyType {
     fn key(self, repository: &str) -> String {
         match self {
             Self::Image => repository.to_owned(),
-            Self::Registry => keyring::registry_of(repository).to_owned(),
+            Self::Registry => ImageName::split(repository).full_registry().to_owned(),
             // This cannot collide with a registry, whose name has a dot or a port, or is `localhost`.
             Self::Global => "global".to_owned(),
         }

@@ -1,11 +1,11 @@
 //! Image pull progress. The CRI has none, but containerd's content API has the manifest first, and then the downloaded
 //! size of each layer. The built-in runtime has a call for it. Other runtimes report no progress.
 
+use api_machinery::image_name::repository_of;
 use cri::Error;
 use cri::messages::{ContentInfo, Ingest, ListIngestsRequest};
 use serde::Deserialize;
 
-use crate::images::credentials::repository_of;
 
 /// The label in which containerd records a blob's repository; the registry's name follows.
 const SOURCE_LABEL_PREFIX: &str = "containerd.io/distribution.source.";

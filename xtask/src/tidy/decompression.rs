@@ -35,8 +35,6 @@ const ALLOWED: &[(&str, Bound)] = &[
     ("base/unwind-tables/src/block.rs", Bound::Limit("MAX_BLOCK_BYTES")),
     ("cluster/backup/src/archive/reader.rs", Bound::Limit("MAX_CHUNK_BYTES")),
     ("cluster/preflight/src/kernel.rs", Bound::OwnInput),
-    // It streams the archives that the machine's administrator provides.
-    ("node/kubelet/src/images/archives/decompress.rs", Bound::OwnInput),
     ("runtime/image-store/src/compression.rs", Bound::Limit("MAX_BLOB_BYTES")),
     ("runtime/image-store/src/registry_client/gzip.rs", Bound::Limit("STEP_BYTES")),
     ("runtime/stream-server/src/headers.rs", Bound::Limit("MAX_BLOCK_BYTES")),

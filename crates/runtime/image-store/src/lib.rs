@@ -12,7 +12,7 @@
 
 pub mod archive;
 mod catalog;
-mod compression;
+pub mod compression;
 mod digest;
 mod downloads;
 mod error;

@@ -6,6 +6,7 @@ use std::io::{IsTerminal, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
+use image_store::compression::Compression;
 use api_machinery::image_name::with_tag;
 use anyhow::{Context, Result, bail, ensure};
 use api_machinery::terminal::escape;
@@ -60,9 +61,7 @@ fn has_archive_signature(file: &File) -> std::io::Result<bool> {
     // A tar header has "ustar" at offset 257.
     let mut start = [0; 262];
     let length = file.read_at(&mut start, 0)?;
-    let is_compressed =
-        matches!(start, [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [_, 0x2a, 0x4d, 0x18, ..]);
-    Ok(is_compressed || start[..length].ends_with(b"ustar"))
+    Ok(Compression::of(&start).is_some() || start[..length].ends_with(b"ustar"))
 }
 
 /// Whether it could name an image in Docker or Podman, as opposed to a file.

@@ -1,49 +1,27 @@
 //! Decompresses image archives, which `ctr` only reads as plain tar.
 
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 
-use flate2::bufread::MultiGzDecoder;
+use tokio_util::sync::CancellationToken;
+use image_store::compression::{self, Compression};
 use offload::fs::File;
 
 /// The end of the output that is written only after the checksums have passed, so that the reader never sees a damaged
 /// archive as complete. It is far more than tar's end marker and padding.
 const HELD_BACK_BYTES: usize = 1 << 20;
 
-/// A compression format.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Compression {
-    Gzip,
-    Zstd,
+pub(super) fn is_compressed(path: &Path) -> io::Result<bool> {
+    let mut start = Vec::new();
+    File::open(path)?.take(4).read_to_end(&mut start)?;
+    Ok(Compression::of(&start).is_some())
 }
 
-impl Compression {
-    /// The format of a file, by its first bytes; `None` if it is not compressed.
-    pub fn of(path: &Path) -> io::Result<Option<Self>> {
-        let mut magic = Vec::new();
-        File::open(path)?.take(4).read_to_end(&mut magic)?;
-        Ok(match magic[..] {
-            [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => Some(Self::Zstd),
-            _ => None,
-        })
-    }
-
-    /// Writes the decompressed `input` to `output`.
-    pub fn decompress(self, input: impl Read, output: impl Write) -> io::Result<()> {
-        let input = BufReader::with_capacity(1 << 16, input);
-        let mut output = HoldBack { output, held: Vec::new() };
-        match self {
-            Self::Gzip => {
-                io::copy(&mut MultiGzDecoder::new(input), &mut output)?;
-            }
-            // The decoder's limit on the window, 128 MiB, bounds the memory.
-            Self::Zstd => {
-                io::copy(&mut zstd::Decoder::with_buffer(input)?, &mut output)?;
-            }
-        }
-        output.output.write_all(&output.held)
-    }
+/// Writes the decompressed `input` to `output`.
+pub(super) fn decompress(mut input: impl Read, output: impl Write) -> io::Result<()> {
+    let mut output = HoldBack { output, held: Vec::new() };
+    io::copy(&mut compression::decompress(&mut input, &CancellationToken::new())?, &mut output)?;
+    output.output.write_all(&output.held)
 }
 
 /// Keeps at least the last [`HELD_BACK_BYTES`] from its output.

@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use transport::retry::Backoff;
 
-use self::decompress::Compression;
+use self::decompress::{decompress, is_compressed};
 use crate::shared::events::EventRecorder;
 use crate::shared::worker_registry::{Signal, WorkerRegistry};
 
@@ -315,20 +315,20 @@ pub(crate) async fn import_archive(loader: &ImageLoader, path: &Path) -> Result<
 }
 
 async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output> {
-    let Some(compression) = Compression::of(path)? else {
+    if !is_compressed(path)? {
         let input = io::BufReader::with_capacity(1 << 16, offload::fs::File::open(path)?);
         if let Some(digest) = small_code::spawn_blocking(|| damaged_blob(input)).await? {
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.timeout(IMPORT_TIMEOUT)).await?);
-    };
+}
 
     let input = offload::fs::File::open(path)?;
     let (reader, writer) = io::pipe()?;
     let mut command = loader.command(None)?.timeout(IMPORT_TIMEOUT);
     command.stdin_pipe = Some(Arc::new(reader));
 
-    let decompressed = small_code::spawn_blocking(move || compression.decompress(input, writer));
+    let decompressed = small_code::spawn_blocking(move || decompress(input, writer));
     let imported = LinuxRunner.run(&command).await;
     // Closes the pipe, which stops the thread if the program did not read everything.
     drop(command);

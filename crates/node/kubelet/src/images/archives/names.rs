@@ -9,17 +9,18 @@ use api_machinery::untrusted_json;
 use offload::fs::File;
 use serde_json::Value;
 
-use super::decompress::Compression;
+use super::decompress::{decompress, is_compressed};
 
 const MAX_INDEX_BYTES: u64 = 4 << 20;
 
 /// The names as the archive spells them. An image that `docker save` exported by its ID is named by that.
 pub(crate) fn read_image_names(path: &Path) -> Result<BTreeSet<String>> {
     let file = File::open(path)?;
-    let Some(compression) = Compression::of(path)? else { return read_tar(file) };
+    if !is_compressed(path)? {return read_tar(file);
+}
 
     let (mut reader, writer) = io::pipe()?;
-    let decompression = std::thread::Builder::new().spawn(move || compression.decompress(file, writer))?;
+    let decompression = std::thread::Builder::new().spawn(move || decompress(file, writer))?;
     let names = read_tar(&mut reader);
 
     // The checksum comes last.

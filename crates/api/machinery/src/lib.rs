@@ -55,5 +55,6 @@ pub use json::reprint;
 pub use json::scan;
 pub use json::untrusted_json;
 pub use text::image_name;
+pub use text::query;
 pub use text::shell;
 pub use text::terminal;

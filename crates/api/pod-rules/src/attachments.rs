@@ -20,7 +20,7 @@ pub fn name(driver: &str, handle: &str, node: &str) -> String {
 
 /// The SHA-256 of the concatenated strings, in hexadecimal.
 pub fn digest(words: &[&str]) -> String {
-    Sha256::digest(words.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(words.concat()))
 }
 
 /// The node's `status.volumesInUse`.

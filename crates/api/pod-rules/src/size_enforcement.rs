@@ -74,7 +74,7 @@ impl DirectoryCheck {
 /// The key of a directory's annotation.
 pub fn key(directory: &str) -> String {
     let digest = Sha256::digest(directory);
-    digest[..8].iter().fold(PREFIX.to_owned(), |key, byte| format!("{key}{byte:02x}"))
+    format!("{PREFIX}{}", hex::encode(&digest[..8]))
 }
 
 /// The keys of a node's checks, valid or not.

@@ -33,7 +33,7 @@ pub async fn read_digest(path: &Path) -> Result<String> {
     });
 
     let digest = hashing.await?.with_context(failed)?;
-    Ok(digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(hex::encode(digest))
 }
 
 /// Fails unless the file has this SHA-256.

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api_machinery::shell::quote_for_script;
 use anyhow::{Context as _, Result};
 use host::process::{Command, LinuxRunner, Runner};
 use offload::PathExt;
@@ -62,12 +63,12 @@ pub(crate) fn render(role: &str, binary: &Path, arguments: &[String], data_dir: 
     let mut assignments = String::new();
     let mut references = String::new();
     for (index, argument) in arguments.iter().enumerate() {
-        assignments += &format!("argument{index}={}\n", quote(argument));
+        assignments += &format!("argument{index}={}\n", quote_for_script(argument));
         references += &format!(" \"$argument{index}\"");
     }
 
-    let binary = quote(&binary.to_string_lossy());
-    let data_dir = quote(&data_dir.to_string_lossy());
+    let binary = quote_for_script(&binary.to_string_lossy());
+    let data_dir = quote_for_script(&data_dir.to_string_lossy());
     let environment = environment_file(role).display().to_string();
     let log = log_file(role).display().to_string();
     format!(
@@ -116,10 +117,6 @@ pub(crate) fn read_arguments(script: &str) -> Vec<String> {
         rest = after;
     }
     arguments
-}
-
-fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 /// Runs `rc-service` with a verb such as `restart`.

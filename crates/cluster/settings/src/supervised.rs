@@ -67,7 +67,7 @@ pub fn fingerprint(program: &Path, data_dir: &Path, arguments: &[OsString], deri
     hash.add_files(&data_dir.join("agent/etc"), MAX_DEPTH + 1);
     hash.add_environment();
 
-    hash.0.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hash.0.finalize())
 }
 
 struct Fingerprint(Sha256);

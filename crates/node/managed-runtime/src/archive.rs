@@ -143,7 +143,7 @@ fn reproducible_header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Heade
 
 fn sha256_digest(bytes: &[u8]) -> String {
     let hash = Sha256::digest(bytes);
-    let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(hash);
     format!("sha256:{hex}")
 }
 

@@ -89,7 +89,7 @@ pub(crate) fn identity(pod: &Pod) -> String {
     let ObjectMeta { namespace, name, uid, annotations, .. } = &pod.metadata;
     let uid = annotations.as_ref().and_then(|all| all.get(MIRROR_ANNOTATION)).or(uid.as_ref());
     let parts = [namespace.as_ref(), name.as_ref(), uid].map(|part| part.map_or("", String::as_str));
-    Sha256::digest(parts.join("/")).iter().take(16).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&Sha256::digest(parts.join("/"))[..16])
 }
 
 /// The first address of each family, IPv4 first.

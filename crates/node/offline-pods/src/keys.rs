@@ -83,11 +83,8 @@ pub(crate) fn classify(request: &Parts, role: Role, node: &str) -> Call {
 }
 
 fn classify_informer(request: &Parts, is_pod_input: bool, node: &str) -> Call {
-    let parameter = |name: &str| {
-        let mut pairs = request.uri.query().unwrap_or_default().split('&');
-        let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default();
-        percent_decode_str(value).decode_utf8_lossy().into_owned()
-    };
+    let query = request.uri.query().unwrap_or_default();
+    let parameter = |name: &str| api_machinery::query::parameter(query, name).unwrap_or_default().into_owned();
 
     let mut key = format!("{}?{}", request.uri.path(), parameter("fieldSelector"));
     if key == format!("{ALL_PODS}{}", selector::on_node(node)) {

@@ -32,7 +32,7 @@ impl Digest {
 
     fn from_hash(hash: ring::digest::Digest) -> Digest {
         let mut text = PREFIX.to_owned();
-        text.extend(hash.as_ref().iter().map(|byte| format!("{byte:02x}")));
+        text += &hex::encode(hash);
         Digest(text)
     }
 

@@ -27,7 +27,7 @@ const CARRIER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The name of a sandbox's link on the host. NetworkPolicy, statistics and network managers know such links by their prefix.
 pub(crate) fn veth_name(sandbox: &str) -> String {
     let hash = digest::digest(&digest::SHA256, sandbox.as_bytes());
-    let suffix: String = hash.as_ref()[..5].iter().map(|byte| format!("{byte:02x}")).collect();
+    let suffix = hex::encode(&hash.as_ref()[..5]);
     format!("veth{suffix}")
 }
 

@@ -22,7 +22,7 @@ pub fn digest(bytes: &[u8]) -> Digest {
 
 /// A digest as the labels of metrics have it.
 pub fn hash_label(bytes: &[u8]) -> String {
-    let hex: String = digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(digest(bytes));
     format!("sha256:{hex}")
 }
 

@@ -7,6 +7,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use hex::FromHex;
 use offload::fs::{self, File};
 
 use crate::cipher::{Encryption, EncryptionKey, Random};
@@ -86,12 +87,7 @@ fn write_durably(path: &Path, text: &str) -> io::Result<()> {
 }
 
 fn format_line(key: &EncryptionKey) -> String {
-    let mut text = format!("{} ", key.id);
-    for byte in key.secret {
-        text.push_str(&format!("{byte:02x}"));
-    }
-    text.push('\n');
-    text
+    format!("{} {}\n", key.id, hex::encode(key.secret))
 }
 
 fn parse_key_file(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreError> {
@@ -113,20 +109,8 @@ fn parse_key_file(path: &Path, text: &str) -> Result<Vec<EncryptionKey>, StoreEr
 }
 
 fn parse_line(line: &str) -> Option<EncryptionKey> {
-    let (id, hex) = line.split_once(' ')?;
-    Some(EncryptionKey { id: id.parse().ok()?, secret: parse_secret(hex.trim())? })
-}
-
-fn parse_secret(hex: &str) -> Option<[u8; 32]> {
-    if hex.len() != 64 || !hex.is_ascii() {
-        return None;
-    }
-
-    let mut secret = [0; 32];
-    for (byte, position) in secret.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&hex[position..position + 2], 16).ok()?;
-    }
-    Some(secret)
+    let (id, secret) = line.split_once(' ')?;
+    Some(EncryptionKey { id: id.parse().ok()?, secret: FromHex::from_hex(secret.trim()).ok()? })
 }
 
 fn invalid_file_error(path: &Path, what: String) -> StoreError {

@@ -24,9 +24,9 @@ struct DeadlineExceeded;
 
 /// Whether a request is a watch or a stream.
 pub(crate) fn is_long_running<B>(request: &Request<B>) -> bool {
-    let mut parameters = request.uri().query().unwrap_or_default().split('&');
+    let mut parameters = api_machinery::query::pairs(request.uri().query().unwrap_or_default());
     request.extensions().get::<Streaming>().is_some()
-        || parameters.any(|parameter| matches!(parameter, "watch=true" | "watch=1" | "follow=true"))
+        || parameters.any(|(name, value)| matches!((&*name, &*value), ("watch", "true" | "1") | ("follow", "true")))
 }
 
 /// When a request fails, if ever.

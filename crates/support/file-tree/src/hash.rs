@@ -26,7 +26,7 @@ impl Hasher {
     }
 
     pub fn finish_hex(self) -> String {
-        self.0.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+        hex::encode(self.0.finish())
     }
 }
 

@@ -49,7 +49,7 @@ impl Certificate {
         let digest = ring::digest::digest(&ring::digest::SHA256, der);
 
         Some(Certificate {
-            sha256: digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect(),
+            sha256: hex::encode(digest),
             groups: organizations.map(str::to_owned).collect(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),

@@ -98,11 +98,10 @@ impl Api {
 
     fn respond(&self, request: &Request<kube::client::Body>) -> BoxBody<Bytes, Infallible> {
         let query = request.uri().query().unwrap_or_default();
-        let parameter =
-            |name: &str| query.split('&').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
+        let parameter = |name: &str| api_machinery::query::parameter(query, name);
         let is_services = request.uri().path().ends_with("/services");
 
-        if parameter("watch") == Some("true") {
+        if parameter("watch").as_deref() == Some("true") {
             // Services do not change, and one watch of endpoints is enough.
             let receiver = if is_services { None } else { self.receiver.lock().take() };
             return watch_body(receiver);

@@ -26,11 +26,9 @@ impl Location {
 
     pub fn parse(url: &str) -> Location {
         let (path, query) = url.split_once('?').unwrap_or((url, ""));
-        let query = query.replace('+', " ");
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
         Location {
             segments: path.split('/').filter(|segment| !segment.is_empty()).map(decode).collect(),
-            parameters: pairs.map(|(name, value)| (decode(name), decode(value))).collect_btree(),
+            parameters: api_machinery::query::pairs(query).into_owned().collect_btree(),
         }
     }
 

@@ -112,8 +112,8 @@ fn write_clause<'a>(
             let digits = match value {
                 Value::Int(number) => format_signed(*number, |n| format!("{n:x}")),
                 Value::Uint(number) => format!("{number:x}"),
-                Value::String(text) => text.as_str().bytes().map(|byte| format!("{byte:02x}")).collect(),
-                Value::Bytes(bytes) => bytes.iter().map(|byte| format!("{byte:02x}")).collect(),
+                Value::String(text) => hex::encode(text.as_str()),
+                Value::Bytes(bytes) => hex::encode(bytes),
                 _ => return Err(wrong_type_error(verb, value)),
             };
             out.push_str(&if verb == 'X' { digits.to_uppercase() } else { digits });

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use api_machinery::query::undecoded_pairs;
 use small_code::CollectBTree;
 
 use super::{Declaration, Outcome, expect_str};
@@ -49,11 +50,11 @@ fn query<'a>(meter: &mut Meter<'a>, args: &[Value<'a>]) -> Outcome<'a> {
     let url = expect_url(args)?;
     meter.charge_text(url.query.len())?;
 
+    let decode = |text: &str| if text.contains(';') { None } else { percent_decode(&text.replace('+', " ")) };
     let mut values: BTreeMap<String, Vec<Value<'a>>> = BTreeMap::new();
-    for pair in url.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+    for (key, value) in undecoded_pairs(&url.query) {
         // Pairs that are not well formed are left out, as upstream does.
-        if let (Some(key), Some(value)) = (percent_decode(key, true), percent_decode(value, true)) {
+        if let (Some(key), Some(value)) = (decode(key), decode(value)) {
             values.entry(key).or_default().push(Value::text(value));
         }
     }

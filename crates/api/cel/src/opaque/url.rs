@@ -1,5 +1,8 @@
 //! URLs, parsed as Go's `url.ParseRequestURI` does.
 
+use percent_encoding::percent_decode_str;
+use api_machinery::query::has_valid_escapes;
+
 /// A URL in its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Url {
@@ -81,7 +84,7 @@ fn is_host_character(c: char) -> bool {
 
 /// Percent-encodes the characters that a path may not contain; `None` if it has a malformed escape.
 fn escaped_path(path: &str) -> Option<String> {
-    percent_decode(path, false)?;
+    percent_decode(path)?;
 
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
@@ -94,20 +97,7 @@ fn escaped_path(path: &str) -> Option<String> {
     Some(out)
 }
 
-pub(crate) fn percent_decode(text: &str, plus_is_space: bool) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        match first {
-            b'%' => {
-                let digits = tail.get(..2).filter(|digits| digits.iter().all(u8::is_ascii_hexdigit))?;
-                bytes.push(u8::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?);
-                rest = &tail[2..];
-            }
-            b'+' if plus_is_space => bytes.push(b' '),
-            other => bytes.push(*other),
-        }
-    }
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+/// `None` if the text has a malformed escape.
+pub(crate) fn percent_decode(text: &str) -> Option<String> {
+    has_valid_escapes(text).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
 }

@@ -1,5 +1,6 @@
 //! Small text formats that several crates read or write.
 
 pub mod image_name;
+pub mod query;
 pub mod shell;
 pub mod terminal;

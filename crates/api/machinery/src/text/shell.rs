@@ -68,6 +68,11 @@ impl fmt::Display for ShellCommand {
     }
 }
 
+/// Text as one word of a script for any POSIX shell. Control characters stay as they are, so it is not for terminals.
+pub fn quote_for_script(word: &str) -> String {
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 /// Text as one word of a shell.
 pub fn quote(word: &str) -> String {
     let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./=:@".contains(letter));
@@ -76,7 +81,7 @@ pub fn quote(word: &str) -> String {
         return word.to_owned();
     }
     if !word.chars().any(terminal::is_unsafe) {
-        return format!("'{}'", word.replace('\'', r"'\''"));
+        return quote_for_script(word);
     }
 
     // A terminal would act on control characters. Quotes are spelled in octal too, so that a shell without `$'...'`

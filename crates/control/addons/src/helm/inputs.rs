@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Component, Path, PathBuf};
 
+use api_machinery::shell::quote_for_script;
 use anyhow::Result;
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{duration, meta, names};
@@ -63,11 +64,6 @@ pub(super) struct Inputs {
 
 fn invalid(field: &'static str, problem: &'static str) -> InvalidChart {
     InvalidChart::Field { field, problem }
-}
-
-/// One word of any POSIX shell. `api_machinery::shell` quotes for terminals, in a form that dash does not read.
-fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 fn validate(chart: &Value, config: &Value) -> Result<(), InvalidChart> {
@@ -154,10 +150,10 @@ impl Inputs {
     /// The line of shell by which run.sh adds the private arguments to those of the Job.
     fn private_arguments(&self) -> String {
         let mut words = vec!["set --".to_owned()];
-        words.extend(self.private_flags.iter().map(|flag| quote(flag)));
+        words.extend(self.private_flags.iter().map(|flag| quote_for_script(flag)));
         words.push("\"$@\"".to_owned());
         if self.public_source().is_none() {
-            words.push(quote(&self.source));
+            words.push(quote_for_script(&self.source));
         }
         words.join(" ") + "\n"
     }

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 /// these names, so the function must not change.
 pub(crate) fn digest(parts: &[&str], length: usize) -> String {
     let hash = Sha256::digest(parts.join("\0"));
-    hash.iter().take(length / 2).map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(&hash[..length / 2])
 }
 
 /// Whether `text` is safe as one segment of a resource's path.

@@ -3,6 +3,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
+use api_machinery::shell::quote_for_script;
 use anyhow::{Result, anyhow, ensure};
 use host::mount::bind_mounts::is_same_file;
 use node_files::files;
@@ -111,7 +112,7 @@ fn is_same_or_parent(path: &Path, directory: &str) -> bool {
 
 /// The script by which `program` acts as a reference plugin, for the built-in runtime of `data_dir`.
 pub fn render_wrapper(program: &Path, data_dir: &Path) -> String {
-    let quote = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
+    let quote = |path: &Path| quote_for_script(&path.to_string_lossy());
     let root = quote(&builtin_runtime_dir_in(data_dir));
     format!("{WRAPPER_HEADER}exec {} cni-plugin {root}\n", quote(program))
 }

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use anyhow::{anyhow, bail};
 use api_client::clients::ClientAuthenticator;
 use api_client::informer::Informer;
@@ -270,7 +271,7 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let segments = request.uri().path().trim_matches('/').split('/');
-    let decoded: Vec<_> = segments.map(log_reader::percent_decode).collect();
+    let decoded: Vec<_> = segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned()).collect();
     let path: Vec<_> = decoded.iter().map(String::as_str).collect();
 
     if let Err((status, message)) =

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api_machinery::query::parameter;
 use cri::messages::ContainerState;
 use futures::TryStreamExt;
 use http::{HeaderValue, Response, StatusCode};
@@ -81,9 +82,9 @@ pub(super) async fn serve(
     page: &Page<'_>,
     query: &str,
 ) -> Result<Response<Body>, ErrorResponse> {
-    let has_parameter = |wanted: &str| query.split('&').any(|pair| pair == wanted);
+    let is_set = |name: &str| parameter(query, name).is_some_and(|value| value == "true");
     match page {
-        Page::ContainerLogs { namespace, pod, .. } if has_parameter("sockets=true") => {
+        Page::ContainerLogs { namespace, pod, .. } if is_set("sockets") => {
             let sockets = super::sockets::list(server, namespace, pod).await;
             json_response(&sockets.map_err(|error| (StatusCode::BAD_REQUEST, format!("{error:#}")))?)
         }
@@ -97,7 +98,7 @@ pub(super) async fn serve(
             json_response(&pod_list(server.all_pods().iter().map(AsRef::as_ref).collect::<Vec<&Pod>>()))
         }
         Page::RunningPods => running_pods(server).await,
-        Page::Summary => stats_summary(server, has_parameter("only_cpu_and_memory=true")).await,
+        Page::Summary => stats_summary(server, is_set("only_cpu_and_memory")).await,
         Page::KubeletMetrics => Ok(prometheus_response(kubelet_metrics::page(server).await)),
         Page::ResourceMetrics => {
             let samples = server.stats.samples().await.map_err(stats_error)?;
@@ -129,7 +130,7 @@ fn stats_error(error: StatsError) -> ErrorResponse {
 }
 
 pub(super) fn is_verbose(query: &str) -> bool {
-    query.split('&').any(|pair| pair.starts_with("verbose"))
+    parameter(query, "verbose").is_some()
 }
 
 /// Only `syncloop` can fail; the other checks pass if the server responds.

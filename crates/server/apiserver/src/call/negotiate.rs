@@ -70,8 +70,7 @@ fn requested_indentation(headers: &HeaderMap, target: &Uri) -> Option<bool> {
         return Some(true);
     }
 
-    let mut parameters = target.query().unwrap_or_default().split('&');
-    match parameters.find_map(|parameter| parameter.strip_prefix("pretty="))? {
+    match &*api_machinery::query::parameter(target.query()?, "pretty")? {
         "" => None,
         value => Some(parse_bool(value) == Some(true)),
     }

@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use std::num::{IntErrorKind, ParseIntError};
 use std::sync::LazyLock;
 
+use api_machinery::query::undecoded_pairs;
 use api_machinery::field::{Errors, Path, is_printable};
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::structural::FieldValidation;
@@ -37,8 +38,7 @@ impl Query {
         }
 
         let mut pairs = Vec::new();
-        for pair in raw.split('&').filter(|pair| !pair.is_empty()) {
-            let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
+        for (key, value) in undecoded_pairs(raw) {
             let key = decode(key)?;
             if SCOPE_PARAMETERS.contains(&key.as_str()) && is_dropped_by_go(value) {
                 return Err(ApiError::bad_request(format!("{key}: ';' and '%' must be escaped in a query")));

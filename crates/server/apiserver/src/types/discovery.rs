@@ -357,5 +357,5 @@ impl TaggedDocument {
 /// The SHA-256 of bytes in upper-case hexadecimal, as upstream's tags are.
 fn hash(bytes: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
-    digest.as_ref().iter().map(|byte| format!("{byte:02X}")).collect()
+    hex::encode_upper(digest)
 }

@@ -185,7 +185,7 @@ pub const CERTIFICATE_ID_PREFIX: &str = "X509SHA256=";
 /// Upstream's ID of a certificate. In a SubjectAccessReview, it lets the API server refuse one that is revoked.
 pub fn credential_id(certificate: &CertificateDer<'_>) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, certificate);
-    let hex: String = digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex = hex::encode(digest);
     format!("{CERTIFICATE_ID_PREFIX}{hex}")
 }
 

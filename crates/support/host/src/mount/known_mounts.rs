@@ -113,7 +113,7 @@ impl KnownMounts {
     fn record_of(&self, at: &Path) -> PathBuf {
         let key = [self.owner.as_os_str().as_encoded_bytes(), at.as_os_str().as_encoded_bytes()].join(&0);
         let digest = ring::digest::digest(&ring::digest::SHA256, &key);
-        let name: String = digest.as_ref()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let name = hex::encode(&digest.as_ref()[..8]);
         self.directory.join(name)
     }
 }

@@ -85,7 +85,7 @@ impl Reader {
         self.objects.extend(addons::parse_objects(bytes, name_hook)?);
         ensure!(self.objects.len() <= MAX_OBJECTS, "the manifests have more than {MAX_OBJECTS} objects");
 
-        let text = format!("\n{}", as_text(bytes));
+        let text = format!("\n{}", as_text(bytes)?);
         for source in text.split(&format!("\n{HELM_SOURCE}")).skip(1) {
             let (path, documents) = source.split_once('\n').unwrap_or_default();
             let is_template = path.contains("/templates/");
@@ -103,15 +103,9 @@ impl Reader {
     }
 }
 
-/// A valid manifest with line feeds. PowerShell writes Helm's output in UTF-16.
-fn as_text(bytes: &[u8]) -> String {
-    let pairs = bytes.as_chunks::<2>().0.iter().copied();
-    let text = match bytes {
-        [0xff, 0xfe, ..] => String::from_utf16_lossy(&Vec::from_iter(pairs.map(u16::from_le_bytes))),
-        [0xfe, 0xff, ..] => String::from_utf16_lossy(&Vec::from_iter(pairs.map(u16::from_be_bytes))),
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    text.trim_start_matches('\u{feff}').replace("\r\n", "\n").replace('\r', "\n")
+/// A manifest with line feeds. PowerShell writes Helm's output in UTF-16.
+fn as_text(bytes: &[u8]) -> Result<String> {
+    Ok(api_machinery::decode::yaml::decode_text(bytes)?.replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// The user's own kubectl renders it, so the result is what `kubectl apply -k` would apply.

@@ -136,22 +136,18 @@ pub fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     decode_text(bytes)
 }
 
-fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+/// Like [`text`], for a file whose size the caller has limited.
+///
+/// # Errors
+/// The bytes are not valid in that encoding.
+pub fn decode_text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
+    let not_utf16 = |_| invalid("invalid UTF-16");
     match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => String::from_utf16le(rest).map(Cow::Owned).map_err(not_utf16),
+        [0xfe, 0xff, rest @ ..] => String::from_utf16be(rest).map(Cow::Owned).map_err(not_utf16),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => std::str::from_utf8(rest)
             .map(Cow::Borrowed)
             .map_err(|error| invalid(format_args!("invalid UTF-8: {error}"))),
-    }
-}
-
-fn decode_utf16(bytes: &[u8], read_unit: fn([u8; 2]) -> u16) -> Result<Cow<'_, str>, DecodeError> {
-    let (pairs, odd_byte) = bytes.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(read_unit)).collect();
-    match text {
-        Ok(text) if odd_byte.is_empty() => Ok(Cow::Owned(text)),
-        _ => Err(invalid("invalid UTF-16")),
     }
 }
 

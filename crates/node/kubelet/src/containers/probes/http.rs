@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_machinery::query::has_valid_escapes;
 use api_machinery::go_text::join_host_port;
 use bytes::Bytes;
 use futures::FutureExt;
@@ -166,13 +167,6 @@ fn request_target(path: &str) -> String {
         target = target.replace(character, &format!("%{:02X}", u32::from(character)));
     }
     with_leading_slash(&escape_reference(&(target + query)))
-}
-
-/// Whether two hexadecimal digits follow each `%`.
-fn has_valid_escapes(text: &str) -> bool {
-    text.split('%')
-        .skip(1)
-        .all(|rest| rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit())))
 }
 
 fn without_scheme_and_host(url: &str) -> &str {

@@ -1,5 +1,6 @@
 //! The keyring: matches image repositories against the patterns that credentials are stored under. Pure.
 
+use wildmatch::WildMatch;
 use api_machinery::image_name::{DOCKER_HUB, DOCKER_HUB_LEGACY};
 use cri::messages::AuthConfig;
 use small_code::StableSort;
@@ -21,7 +22,7 @@ pub(super) fn pattern_matches(pattern: &str, repository: &str) -> bool {
 fn host_labels_match(pattern: &str, host: &str) -> bool {
     let mut pairs = pattern.split('.').zip(host.split('.'));
     pattern.split('.').count() == host.split('.').count()
-        && pairs.all(|(glob, label)| glob_matches(glob.as_bytes(), label.as_bytes()))
+        && pairs.all(|(glob, label)| WildMatch::new(glob).matches(label))
 }
 
 fn split_host_and_path(name: &str) -> (&str, &str) {
@@ -33,34 +34,6 @@ fn split_port(host: &str) -> (&str, Option<&str>) {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => (name, Some(port)),
         _ => (host, None),
     }
-}
-
-/// Glob matching: `*` matches any text and `?` one character.
-fn glob_matches(pattern: &[u8], text: &[u8]) -> bool {
-    let mut pattern_index = 0;
-    let mut text_index = 0;
-    // Where to resume if the text after the last `*` does not match.
-    let mut star: Option<(usize, usize)> = None;
-    while text_index < text.len() {
-        match pattern.get(pattern_index) {
-            Some(b'*') => {
-                star = Some((pattern_index + 1, text_index));
-                pattern_index += 1;
-            }
-            Some(letter) if *letter == b'?' || *letter == text[text_index] => {
-                pattern_index += 1;
-                text_index += 1;
-            }
-            _ => {
-                let Some((after_star, star_end)) = star else { return false };
-                star = Some((after_star, star_end + 1));
-                pattern_index = after_star;
-                text_index = star_end + 1;
-            }
-        }
-    }
-
-    pattern[pattern_index..].iter().all(|letter| *letter == b'*')
 }
 
 /// The credentials that match a repository, the most specific pattern first.

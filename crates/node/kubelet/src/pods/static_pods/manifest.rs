@@ -147,7 +147,7 @@ fn parse(bytes: &[u8], config: &Config, now: Timestamp) -> Result<Pod, ManifestE
 
     // The hash is the pod's identity. It is taken before defaulting, so that an upgrade with new defaults restarts nothing.
     let digest = Sha256::digest(format!("{node}\n{value}"));
-    let hash: String = digest.iter().take(16).map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&digest[..16]);
 
     (config.default_pod)(&mut value);
     let mut pod = decode_pod(&value)?;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 use anyhow::anyhow;
 use small_code::StableSort;
 use toml::de::{DeTable, DeValue};
@@ -97,25 +98,10 @@ pub(super) fn dotted_key(key: &[String]) -> String {
 }
 
 fn format_key_part(text: &str) -> String {
-    let is_bare = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(&byte));
-    if is_bare && !text.is_empty() { text.to_owned() } else { quote(text) }
+    TomlKeyBuilder::new(text).as_default().to_toml_key()
 }
 
 /// A TOML basic string.
 pub(crate) fn quote(text: &str) -> String {
-    let mut quoted = String::from("\"");
-    for letter in text.chars() {
-        match letter {
-            '"' | '\\' => {
-                quoted.push('\\');
-                quoted.push(letter);
-            }
-            control if control.is_control() => {
-                write!(quoted, "\\u{:04X}", u32::from(control)).expect("writing to a string");
-            }
-            plain => quoted.push(plain),
-        }
-    }
-    quoted.push('"');
-    quoted
+    TomlStringBuilder::new(text).as_basic().to_toml_value()
 }

@@ -95,7 +95,7 @@ impl Bus {
             };
 
             let uid = rustix::process::getuid().as_raw().to_string();
-            let hex_uid: String = uid.bytes().map(|digit| format!("{digit:02x}")).collect();
+            let hex_uid = hex::encode(uid);
             bus.negotiate(&format!("\0AUTH EXTERNAL {hex_uid}\r\n"), "OK ").await?;
             bus.negotiate("NEGOTIATE_UNIX_FD\r\n", "AGREE_UNIX_FD").await?;
             bus.write(b"BEGIN\r\n", &[]).await?;

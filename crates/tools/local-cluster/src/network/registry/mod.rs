@@ -232,12 +232,11 @@ async fn continue_upload(
 
     let size = append_body(storage, id, request, MAX_BLOB_BYTES).await?;
     let query = request.uri().query().unwrap_or_default();
-    let Some(encoded) = query.split('&').find_map(|pair| pair.strip_prefix("digest=")) else {
+    let Some(expected) = api_machinery::query::parameter(query, "digest") else {
         ensure!(request.method() != http::Method::PUT, invalid("the digest parameter is missing"));
         return progress_response(StatusCode::ACCEPTED, size);
     };
 
-    let expected = percent_encoding::percent_decode_str(encoded).decode_utf8_lossy();
     created_response(repository, "blobs", &storage.commit(id, Some(&expected)).await?)
 }
 

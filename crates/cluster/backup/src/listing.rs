@@ -1,5 +1,6 @@
 //! `skiff snapshot list`.
 
+use api_machinery::terminal::table;
 use anyhow::Result;
 use api_machinery::clock::{self, rfc3339};
 use offload::fs::File;
@@ -9,7 +10,7 @@ use crate::archive::{self, Header};
 use crate::repository::Location;
 use crate::s3::{Bucket, MAX_HEADERS};
 use crate::save::Installation;
-use crate::support::{format_unix_time, print_line};
+use crate::support::format_unix_time;
 use crate::{directory, in_repository};
 
 const UNKNOWN: &str = "<unknown>";
@@ -38,16 +39,9 @@ pub(crate) fn list(installation: &Installation) -> Result<()> {
 
     let mut rows = listing.rows;
     rows.stable_sort_by(|one, other| one.created.cmp(&other.created));
-    let [name, created, size, encrypted, cluster, location] =
-        ["NAME", "CREATED", "SIZE", "ENCRYPTED", "CLUSTER", "LOCATION"].map(str::to_owned);
-    rows.insert(0, Row { name, created, size, encrypted, cluster, location });
-
-    let width = rows.iter().map(|row| row.name.len()).max().unwrap_or(0);
-    for Row { name, created, size, encrypted, cluster, location } in rows {
-        print_line(&format!(
-            "{name:width$}   {created:20}   {size:11}   {encrypted:9}   {cluster:16}   {location}"
-        ));
-    }
+    let cells = |row: Row| [row.name, row.created, row.size, row.encrypted, row.cluster, row.location];
+    let heading = ["NAME", "CREATED", "SIZE", "ENCRYPTED", "CLUSTER", "LOCATION"];
+    print!("{}", table(heading, &Vec::from_iter(rows.into_iter().map(cells))));
     s3_outcome.and(repository_outcome)
 }
 

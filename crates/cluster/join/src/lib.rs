@@ -16,7 +16,6 @@ pub mod revocation;
 pub mod server_token;
 pub mod session;
 pub mod skew;
-mod table;
 pub mod tls_bootstrap;
 pub mod token;
 pub mod token_command;

@@ -22,7 +22,6 @@ use small_code::CollectBTree;
 
 use crate::discovery::decode_base64_text;
 use crate::server_token::TokenKey;
-use crate::table::format_table;
 use crate::token::{JoinToken, split_bootstrap_token};
 
 const ALPHABET: &[u8] = b"0123456789abcdefghijklmnopqrstuvwxyz";
@@ -164,9 +163,8 @@ fn token_secret(token: &str, expiration: Option<Timestamp>, description: &str) -
 }
 
 fn format_token_table(tokens: &[Secret]) -> String {
-    let mut rows = vec![["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
-    rows.extend(tokens.iter().map(token_row));
-    format_table(&rows)
+    let rows = Vec::from_iter(tokens.iter().map(token_row));
+    api_machinery::terminal::table(["TOKEN", "EXPIRES", "USAGES", "DESCRIPTION"], &rows)
 }
 
 fn token_row(token: &Secret) -> [String; 4] {

@@ -213,12 +213,7 @@ async fn format_member_table(cluster: &Membership, mut members: Vec<EtcdMember>)
     let (healthy, statuses) =
         tokio::join!(cluster.healthy_member_ids(&members), futures::future::join_all(statuses));
 
-    let width = members.iter().map(|member| member.name.len()).fold("<none>".len(), usize::max);
-    let line = |[name, id, status, version, url]: [&str; 5]| {
-        escape(&format!("{name:width$}   {id:16}   {status:9}   {version:7}   {url}")) + "\n"
-    };
-
-    let mut text = line(["NAME", "ID", "STATUS", "VERSION", "PEER URL"]);
+    let mut rows = Vec::new();
     for (member, status) in members.iter().zip(&statuses) {
         let state = match status {
             _ if member.is_learner => "learner",
@@ -229,9 +224,9 @@ async fn format_member_table(cluster: &Membership, mut members: Vec<EtcdMember>)
         };
         let name = if member.name.is_empty() { "<none>" } else { member.name.as_str() };
         let version = status.as_ref().map_or("<none>", |status| status.version.as_str());
-        text += &line([name, &format!("{:x}", member.id), state, version, &member.peer_urls.join(",")]);
+        rows.push([name, &format!("{:x}", member.id), state, version, &member.peer_urls.join(",")].map(str::to_owned));
     }
-    text
+    api_machinery::terminal::table(["NAME", "ID", "STATUS", "VERSION", "PEER URL"], &rows)
 }
 
 /// Stops the member of a stopped server. With `leave`, it first leaves its cluster, so that the others keep their quorum.

@@ -102,21 +102,12 @@ fn list_certificate_files(directory: &Path) -> Result<Vec<String>> {
 }
 
 pub fn table(rows: &[Row]) -> String {
-    let mut lines = vec![["FILE", "SUBJECT", "ISSUER", "EXPIRES", "DAYS LEFT", "STATUS"].map(str::to_owned)];
-    for Row { file, subject, issuer, expires, days_left, status } in rows {
+    let cells = |Row { file, subject, issuer, expires, days_left, status }: &Row| {
         let cells: [&str; 6] = [file, subject, issuer, expires, &days_left.to_string(), status];
-        lines.push(cells.map(escape));
-    }
-
-    let mut text = String::new();
-    for [padded @ .., status] in &lines {
-        for (column, cell) in padded.iter().enumerate() {
-            let width = lines.iter().map(|line| line[column].chars().count()).max().unwrap_or(0);
-            text.push_str(&format!("{cell:width$}   "));
-        }
-        text.extend([status.as_str(), "\n"]);
-    }
-    text
+        cells.map(str::to_owned)
+    };
+    let heading = ["FILE", "SUBJECT", "ISSUER", "EXPIRES", "DAYS LEFT", "STATUS"];
+    api_machinery::terminal::table(heading, &Vec::from_iter(rows.iter().map(cells)))
 }
 
 #[cfg(test)]

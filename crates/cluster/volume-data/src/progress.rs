@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bytesize::ByteSize;
 use offload::Mutex;
 
-use crate::protocol::describe_bytes;
 
 /// restic takes about a minute for holes of this size.
 const SLOW_HOLE_BYTES: u64 = 16 << 30;
@@ -57,12 +57,12 @@ impl Progress {
         match (done, total) {
             _ if holes >= SLOW_HOLE_BYTES => Some(format!(
                 "{} so far; this is slow, since restic also reads {} of holes in sparse files",
-                describe_bytes(done),
-                describe_bytes(holes)
+                ByteSize(done),
+                ByteSize(holes)
             )),
             (0, 0) => None,
-            _ if done > total => Some(format!("{} so far", describe_bytes(done))),
-            _ => Some(format!("{} of at most {}", describe_bytes(done), describe_bytes(total))),
+            _ if done > total => Some(format!("{} so far", ByteSize(done))),
+            _ => Some(format!("{} of at most {}", ByteSize(done), ByteSize(total))),
         }
     }
 }
@@ -76,7 +76,7 @@ mod tests {
         let progress = Progress::default();
         progress.set_total(4096);
         progress.set_holes(1 << 30);
-        assert_eq!(progress.describe().unwrap(), "0.0 KiB of at most 4.0 KiB");
+        assert_eq!(progress.describe().unwrap(), "0 B of at most 4.0 KiB");
 
         progress.set_holes(8 << 40);
         assert!(progress.describe().unwrap().ends_with("reads 8.0 TiB of holes in sparse files"));

@@ -176,18 +176,6 @@ pub fn describe_error(error: &anyhow::Error) -> String {
     line.take(MAX_ERROR_CHARACTERS).collect()
 }
 
-/// Such as `1.5 GiB`.
-pub fn describe_bytes(bytes: u64) -> String {
-    let mut amount = bytes as f64 / 1024.0;
-    for unit in ["KiB", "MiB", "GiB"] {
-        if amount < 1024.0 {
-            return format!("{amount:.1} {unit}");
-        }
-        amount /= 1024.0;
-    }
-    format!("{amount:.1} TiB")
-}
-
 /// Runs blocking work on a thread of its own.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
     small_code::spawn_blocking(work).await?

@@ -157,18 +157,8 @@ fn read_details(record: &RequestRecord) -> [String; 10] {
 
 /// Separates cells by commas, and pads them into columns.
 fn format_columns(rows: &[Vec<String>]) -> String {
-    let width =
-        |column: usize| rows.iter().map(|row| row[column].chars().count() + 2).max().unwrap_or(0).max(8);
-    let widths: Vec<_> = (0..rows[0].len() - 1).map(width).collect();
-
-    let mut text = String::new();
-    for row in rows {
-        for (cell, width) in row.iter().zip(&widths) {
-            text.extend([cell.as_str(), ",", &" ".repeat(width - cell.chars().count() - 1)]);
-        }
-        text.extend([row[widths.len()].as_str(), "\n"]);
-    }
-    text
+    let lines = Vec::from_iter(rows.iter().map(|row| row.join(",\t")));
+    api_machinery::terminal::align_columns(&lines, 7, 1)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use bytesize::ByteSize;
 use instrumentation::{API_SERVER, Gauge};
 
 use crate::api::{Item, Op, Space};
@@ -76,17 +77,12 @@ pub(crate) fn is_deletion(ops: &[Op], is_terminating: fn(&[u8]) -> bool) -> bool
         || ops.iter().all(|op| matches!(op, Op::Put(_, value) if is_terminating(value)))
 }
 
-/// Bytes in MiB, for messages.
-pub(crate) fn format_mib(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
-}
-
 /// The reason of a refusal at the quota.
 fn quota_message(used: u64, quota: u64) -> String {
     format!(
         "objects use {} of the store's quota of {}; delete some, or raise --store-quota",
-        format_mib(used),
-        format_mib(quota)
+        ByteSize(used),
+        ByteSize(quota)
     )
 }
 

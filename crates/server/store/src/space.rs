@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use instrumentation::{API_SERVER, Gauge};
 use offload::Mutex;
 
@@ -15,7 +16,7 @@ use crate::cipher::Random;
 use crate::disk::Disk;
 use crate::error::StoreError;
 use crate::index::Usage;
-use crate::limits::{self, Admission, Limits, Quota, format_mib};
+use crate::limits::{self, Admission, Limits, Quota};
 use crate::reserve::Reserve;
 
 /// What a key takes in a snapshot besides its name and value, at most.
@@ -220,8 +221,8 @@ impl SpaceTracker {
         format!(
             "the disk of {} has {} free, and new data must leave {} for compaction; free disk space or delete objects",
             self.disk.describe(""),
-            format_mib(self.available),
-            format_mib(size.headroom_bytes()),
+            ByteSize(self.available),
+            ByteSize(size.headroom_bytes()),
         )
     }
 

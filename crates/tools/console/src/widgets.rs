@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
+use bytesize::ByteSize;
 use api_machinery::value_ext::ValueExt;
 use maud::{Markup, Render, html};
 use serde_json::Value;
@@ -327,12 +328,7 @@ pub fn format_cores(cores: f32) -> String {
 }
 
 pub fn format_bytes(bytes: f32) -> String {
-    match bytes / 1_048_576.0 {
-        0.0 => "0".to_owned(),
-        mebibytes @ ..10.0 => format!("{mebibytes:.1} MiB"),
-        mebibytes @ ..1024.0 => format!("{mebibytes:.0} MiB"),
-        mebibytes => format!("{:.1} GiB", mebibytes / 1024.0),
-    }
+    ByteSize(bytes as u64).to_string()
 }
 
 pub fn option(value: &str, label: &str, chosen: &str) -> Markup {

@@ -1,5 +1,8 @@
-//! Makes text from API objects safe to print.
+//! Makes text from API objects safe to print, and lays it out in tables.
 
+use std::io::Write as _;
+
+use tabwriter::TabWriter;
 use serde_json::Value;
 
 /// C0 and C1 controls, DEL, Unicode line separators, and the controls that reorder bidirectional text.
@@ -31,4 +34,30 @@ pub fn json(value: &Value) -> String {
         }
     }
     escaped
+}
+
+/// A table as kubectl prints it, with a line for each row. Its cells are escaped.
+pub fn table<const COLUMNS: usize>(heading: [&str; COLUMNS], rows: &[[String; COLUMNS]]) -> String {
+    let mut lines = vec![heading.join("\t")];
+    lines.extend(rows.iter().map(|row| row.each_ref().map(|cell| escape(cell)).join("\t")));
+    align_columns(&lines, 0, 3)
+}
+
+/// Aligns cells that are separated by tabs. A column is at least `min_width` wide, and `padding` follows it.
+pub fn align_columns(lines: &[String], min_width: usize, padding: usize) -> String {
+    let mut writer = TabWriter::new(Vec::new()).minwidth(min_width).padding(padding);
+    writer.write_all(lines.join("\n").as_bytes()).expect("memory takes any text");
+    let aligned = writer.into_inner().expect("memory takes any text");
+    String::from_utf8_lossy(&aligned).lines().flat_map(|line| [line.trim_end_matches(' '), "\n"]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cell_can_break_neither_its_column_nor_its_line() {
+        let rows = [["a\tb\n", "1", ""], ["日本", "", "x"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(["NAME", "N", "NOTE"], &rows), "NAME     N   NOTE\na\\tb\\n   1\n日本         x\n");
+    }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
 use kubelet::image_push::SourceImages;
@@ -79,18 +80,18 @@ impl Transfer<'_> {
             self.done = missing.iter().map(|(_, received)| received).sum();
 
             let resumed = if self.done > 0 {
-                format!(", resuming at {}", describe_size(self.done))
+                format!(", resuming at {}", ByteSize(self.done))
             } else {
                 String::new()
             };
-            let (count, size) = (missing.len(), describe_size(self.total));
+            let (count, size) = (missing.len(), ByteSize(self.total));
             eprintln!("{link}: {names} lacks {count} of {} layers, {size}{resumed}", parts.layers.len());
             for (layer, received) in missing {
                 self.send_layer(layer, received).await.with_context(|| names.clone())?;
             }
         }
 
-        println!("{link}: has {names}; sent {}", describe_size(link.take_sent_bytes()));
+        println!("{link}: has {names}; sent {}", ByteSize(link.take_sent_bytes()));
         Ok(())
     }
 
@@ -136,7 +137,7 @@ impl Transfer<'_> {
                 return Ok(());
             }
 
-            let (done, total) = (describe_size(self.done), describe_size(self.total));
+            let (done, total) = (ByteSize(self.done), ByteSize(self.total));
             self.link.report(format_args!("{}%, {done} of {total}", self.done * 100 / self.total));
         }
     }
@@ -150,14 +151,6 @@ fn next_piece_bytes(last: u64, took: Option<Duration>) -> u64 {
         _ => last / 2,
     };
     next.clamp(MIN_PIECE_BYTES, MAX_PIECE_BYTES)
-}
-
-fn describe_size(bytes: u64) -> String {
-    match bytes {
-        ..1000 => format!("{bytes} B"),
-        1000..1_000_000 => format!("{:.1} kB", bytes as f64 / 1e3),
-        _ => format!("{:.1} MB", bytes as f64 / 1e6),
-    }
 }
 
 #[cfg(test)]

@@ -12,7 +12,6 @@ use serde::Serialize;
 use small_code::CollectBTree;
 
 use super::bindings::{self, Binding};
-use crate::table::format_table;
 
 /// The digits of a certificate's SHA-256 that the table shows.
 const SHORT_DIGEST: usize = 12;
@@ -124,7 +123,7 @@ fn format_time(second: i64) -> String {
 }
 
 fn format_people(people: &[Person]) -> String {
-    let mut rows = vec![["NAME", "CERTIFICATE", "STATE", "EXPIRES", "GROUPS", "ROLES"].map(str::to_owned)];
+    let mut rows = Vec::new();
     let join =
         |values: &[String]| if values.is_empty() { "<none>".to_owned() } else { escape(&values.join(", ")) };
 
@@ -140,7 +139,7 @@ fn format_people(people: &[Person]) -> String {
             rows.push([&name, &digest, *state, expires, &join(groups), &roles].map(str::to_owned));
         }
     }
-    format_table(&rows)
+    api_machinery::terminal::table(["NAME", "CERTIFICATE", "STATE", "EXPIRES", "GROUPS", "ROLES"], &rows)
 }
 
 fn format_role(role: &Role) -> String {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
+use api_machinery::terminal::table;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::{Api, Context};
 use api_machinery::names::is_dns1123_label;
@@ -23,10 +25,9 @@ use serde_json::json;
 use small_code::StableSort;
 use tokio::time::Instant;
 
-use super::list::print_table;
 use super::request::{POLL_INTERVAL, Requester};
 use crate::node_reports;
-use crate::protocol::{describe_bytes, describe_error};
+use crate::protocol::{describe_error};
 
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// What `--namespace-uid` takes for a volume whose namespace was not recorded.
@@ -153,7 +154,7 @@ impl Listing {
                 volume.namespace.clone(),
                 volume.claim.clone(),
                 volume.node.clone(),
-                volume.bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
+                volume.bytes.map_or_else(|| "unknown".to_owned(), ByteSize),
                 volume
                     .deleted
                     .map_or_else(|| "unknown".to_owned(), |time| format!("{} ago", since(time, now))),
@@ -168,10 +169,10 @@ impl Listing {
             if follows_table {
                 println!();
             }
-            print_table(
+            print!("{}", table(
                 ["NAMESPACE", "DELETED PVC", "NODE", "USED", "DELETED", "KEPT FOR", "ID", "NOTES"],
                 &rows,
-            );
+            ));
         }
         self.print_gaps();
         !rows.is_empty()

@@ -1,5 +1,7 @@
 //! `skiff volume list`, from what the controller has written on the PVCs.
 
+use bytesize::ByteSize;
+use api_machinery::terminal::table;
 use anyhow::{Context as _, Result};
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::table::since;
@@ -12,7 +14,6 @@ use pod_rules::volume_status::{Backup, BackupHealth, Protection, Status, status}
 use pod_rules::volumes::{PROVISIONER, annotation, is_bound};
 
 use super::deleted::Listing;
-use crate::protocol::describe_bytes;
 
 /// The namespaces to list.
 #[derive(Clone, Copy)]
@@ -21,19 +22,6 @@ pub enum Scope<'a> {
     Only(&'a str),
     /// All, unless the user may not read them.
     AllOrElse(&'a str),
-}
-
-pub fn print_table<const N: usize>(heading: [&str; N], rows: &[[String; N]]) {
-    let heading = [heading.map(str::to_owned)];
-    let lines = || heading.iter().chain(rows);
-    let widths: [usize; N] =
-        std::array::from_fn(|column| lines().map(|row| row[column].len()).max().unwrap_or(0));
-
-    for row in lines() {
-        let cells: Vec<String> =
-            row.iter().zip(widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        println!("{}", escape(cells.join("   ").trim_end()));
-    }
 }
 
 fn describe_last_backup(status: &Status, now: Timestamp) -> String {
@@ -96,7 +84,7 @@ fn describe_claim(claim: &PersistentVolumeClaim, now: Timestamp) -> Option<[Stri
     let [node, used, last_backup, notes] = match status(claim).filter(|status| !status.node.is_empty()) {
         Some(status) => [
             status.node.clone(),
-            status.used_bytes.map_or_else(|| "unknown".to_owned(), describe_bytes),
+            status.used_bytes.map_or_else(|| "unknown".to_owned(), ByteSize),
             describe_last_backup(&status, now),
             describe_state(&status),
         ],
@@ -134,7 +122,7 @@ pub async fn volumes(context: &Context, scope: Scope<'_>, own_namespace: &str) -
     let rows = Vec::from_iter(claims.items.iter().filter_map(|claim| describe_claim(claim, now)));
 
     if !rows.is_empty() {
-        print_table(["NAMESPACE", "PVC", "NODE", "USED", "CLAIMED", "LAST BACKUP", "NOTES"], &rows);
+        print!("{}", table(["NAMESPACE", "PVC", "NODE", "USED", "CLAIMED", "LAST BACKUP", "NOTES"], &rows));
     }
 
     let only = if let Scope::Only(namespace) = scope { Some(namespace) } else { None };
@@ -172,7 +160,7 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
                 backup.id.clone(),
                 backup.time.to_string(),
                 since(backup.time, now),
-                describe_bytes(backup.bytes),
+                ByteSize(backup.bytes),
                 describe_backup(backup).to_owned(),
             ]
         })
@@ -180,7 +168,7 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
     if rows.is_empty() {
         println!("backups: {}", describe_last_backup(&status, now));
     } else {
-        print_table(["BACKUP", "TIME", "AGE", "SIZE", "NOTES"], &rows);
+        print!("{}", table(["BACKUP", "TIME", "AGE", "SIZE", "NOTES"], &rows));
     }
 
     let mut notes: Vec<String> = status.kept.iter().map(|place| format!("kept copy: {place}")).collect();

@@ -1,5 +1,6 @@
 //! Takes one backup of a volume.
 
+use bytesize::ByteSize;
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::cron::Schedule;
 use futures::FutureExt as _;
@@ -10,7 +11,7 @@ use pod_rules::volume_status::Action;
 
 use super::job::{Job, Objects};
 use super::plan;
-use crate::protocol::{BackupOrder, Label, Parent, Reply, Step, describe_bytes, describe_error};
+use crate::protocol::{BackupOrder, Label, Parent, Reply, Step, describe_error};
 use crate::repository::{Access, Catalog, ClaimRepository, Entry, Purpose, WriteRefused};
 
 /// For this long, scheduled backups share one snapshot of the cluster.
@@ -30,7 +31,7 @@ enum Recovery {
 struct Repaired;
 
 fn describe_saved(entry: &Entry, recovery: Result<Recovery>) -> Result<String> {
-    let backup = format!("backup {} of {}", entry.short_id(), describe_bytes(entry.bytes));
+    let backup = format!("backup {} of {}", entry.short_id(), ByteSize(entry.bytes));
     let recovery = recovery.with_context(|| {
         format!("{backup} is in the repository, but the snapshot of the cluster that a recovery needs is not")
     })?;

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytesize::ByteSize;
 use anyhow::{Result, ensure};
 use backup::ReadOnly;
 use futures::FutureExt as _;
@@ -11,7 +12,7 @@ use super::job::Job;
 use super::session::ConnectionLost;
 use super::slots::Chore;
 use super::state::Listing;
-use crate::protocol::{describe_bytes, describe_error};
+use crate::protocol::{describe_error};
 use crate::repository::{Catalog, ClaimRepository, Extent, Gateway, NotCreated, Purpose, WriteRefused};
 
 /// The most backups that the annotations list. Older ones can still be restored.
@@ -100,8 +101,8 @@ impl Job {
 
         let mut message = match catalog.backups.len() {
             0 => "the volume has no backups".to_owned(),
-            1 => format!("read {}; the backup can be restored", describe_bytes(bytes)),
-            count => format!("read {}; all {count} backups can be restored", describe_bytes(bytes)),
+            1 => format!("read {}; the backup can be restored", ByteSize(bytes)),
+            count => format!("read {}; all {count} backups can be restored", ByteSize(bytes)),
         };
         let damaged = catalog.backups.iter().filter(|entry| !entry.is_sound()).map(|entry| entry.short_id());
         let damaged = Vec::from_iter(damaged.rev().take(MAX_LISTED));

@@ -6,6 +6,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use anyhow::{Context as _, Result, ensure};
 use api_client::Api;
 use futures::FutureExt as _;
@@ -26,7 +27,7 @@ use super::job::{Job, Objects};
 use super::session::Session;
 use super::state::{HOSTNAME, Switch};
 use super::target::{Route, check_node};
-use crate::protocol::{Reply, Step, describe_bytes};
+use crate::protocol::{Reply, Step};
 
 const MAX_LIVE_PASSES: usize = 6;
 /// After a pass this short, the last one will be short too.
@@ -265,7 +266,7 @@ impl Job {
         };
         let summary = format!(
             "moved {} from node {from} to node {}, {result}",
-            describe_bytes(sent.bytes),
+            ByteSize(sent.bytes),
             target.node
         );
         Ok(Prepared { session, old_copy: Fate::RemoveIfUnchanged(sent.fingerprint), summary })

@@ -1,12 +1,13 @@
 //! Fills a volume's new directory from a backup.
 
+use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail};
 use pod_rules::volume_record::{Operation, Place, Resumption};
 use pod_rules::volume_status::Request;
 
 use super::job::{Job, Objects};
 use super::session::Session;
-use crate::protocol::{Step, describe_bytes};
+use crate::protocol::{Step};
 use crate::repository::{Access, Catalog, Entry, Purpose};
 
 /// The most backups that an error names.
@@ -99,7 +100,7 @@ impl Job {
             return Err(error);
         }
 
-        let size = describe_bytes(entry.bytes);
+        let size = ByteSize(entry.bytes);
         let summary = format!(
             "restored backup {} from {:.0} ({size}) on node {}",
             entry.short_id(),

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::Api;
 use futures::future::BoxFuture;
@@ -27,7 +28,7 @@ use transport::stream::Stream;
 
 use self::link::Link;
 use crate::protocol::{
-    FILES_MISSING, Found, Order, Reply, Step, blocking, describe_bytes, describe_error, place_of,
+    FILES_MISSING, Found, Order, Reply, Step, blocking, describe_error, place_of,
 };
 use crate::restic::{ResticSources, Side};
 
@@ -236,9 +237,9 @@ impl Session {
             ensure!(
                 available >= bytes + margin,
                 "the copy needs {}, and the disk of {} has only {} free. Free some space, or pass --force to try anyway",
-                describe_bytes(bytes + margin),
+                ByteSize(bytes + margin),
                 incoming.parent().unwrap_or(&incoming).display(),
-                describe_bytes(available)
+                ByteSize(available)
             );
 
             volumes.enforce_size(&volume.object, &incoming)?;

@@ -3,6 +3,7 @@
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use bytesize::ByteSize;
 use api_machinery::image_name::with_tag;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
@@ -92,8 +93,8 @@ pub async fn run(
     match command {
         ImagesCommand::List => {
             let images = runtime.images().await.context("cannot list images")?;
-            for line in render_table(&images) {
-                print_line(&line)?;
+            for line in render_table(&images).lines() {
+                print_line(line)?;
             }
         }
         ImagesCommand::Pull { images, username } => {
@@ -227,20 +228,15 @@ fn display_names(image: &Image) -> &[String] {
     }
 }
 
-fn render_table(images: &[Image]) -> Vec<String> {
-    let width = images.iter().flat_map(display_names).map(String::len).max().unwrap_or(0);
-    let row = |name: &str, id: &str, size: &str| format!("{name:<width$}   {id:<SHORT_ID_LENGTH$}   {size}");
-
-    let mut lines = Vec::new();
+fn render_table(images: &[Image]) -> String {
+    let mut rows = Vec::new();
     for image in images {
-        let tenths = image.size.div_ceil(100_000);
-        let size = format!("{}.{} MB", tenths / 10, tenths % 10);
-        lines.extend(display_names(image).iter().map(|name| row(name, &short_id(image), &size)));
+        let size = ByteSize(image.size).to_string();
+        rows.extend(display_names(image).iter().map(|name| [name.clone(), short_id(image), size.clone()]));
     }
 
-    lines.stable_sort();
-    lines.insert(0, row("NAME", "ID", "SIZE"));
-    lines
+    rows.stable_sort();
+    api_machinery::terminal::table(["NAME", "ID", "SIZE"], &rows)
 }
 
 /// A reader that stops early, such as `head`, is not an error.

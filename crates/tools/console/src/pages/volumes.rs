@@ -1,5 +1,6 @@
 //! The state of local-path volumes, in the table of PVCs and on the page of one.
 
+use bytesize::ByteSize;
 use maud::{Markup, html};
 use pod_rules::volume_status::{Action, Failure, Protection, Status};
 use serde_json::Value;
@@ -37,14 +38,10 @@ pub fn cell(view: &View<'_>, volume: Option<&VolumeSummary>, field: Field) -> Ma
         Field::Node => {
             html! { a href=(view.object_link("nodes", "", &volume.node)) { (widgets::object_name(&volume.node)) } }
         }
-        Field::Used => volume.used_bytes.map_or(none, |bytes| html! { (format_size(bytes)) }),
+        Field::Used => volume.used_bytes.map_or(none, |bytes| html! { (ByteSize(bytes)) }),
         Field::LastBackup => last_backup(view, volume),
         Field::Activity => volume.activity.map_or(none, |action| html! { (activity(action)) }),
     }
-}
-
-fn format_size(bytes: u64) -> String {
-    if bytes < 1 << 20 { format!("{} KiB", bytes >> 10) } else { widgets::format_bytes(bytes as f32) }
 }
 
 fn last_backup(view: &View<'_>, volume: &VolumeSummary) -> Markup {
@@ -123,7 +120,7 @@ pub fn cards(view: &View<'_>, claim: &Value) -> Markup {
             tr {
                 td { (widgets::object_name(&backup.id)) @if backup.is_damaged { " " (State::new(Health::Broken, "Damaged")) } }
                 td { (widgets::time_ago(view, backup.time.as_second())) }
-                td { (format_size(backup.bytes)) }
+                td { (ByteSize(backup.bytes)) }
             }
         }
     };

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use api_machinery::image_name::full_image_name;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use api_machinery::terminal::escape;
@@ -141,16 +142,12 @@ pub async fn list(layout: &Layout) -> Result<()> {
     }
 
     progress::note(&format!("images of {layout}:"));
-    let width = rows.keys().map(|(name, _)| name.len()).max().unwrap_or(0);
-    println!("{:<width$}   {:<SHORT_ID_LENGTH$}   {:<8}   USED   NODES", "NAME", "ID", "SIZE");
+    let mut lines = Vec::new();
     for ((name, id), row) in rows {
-        let size = format!("{} MB", row.bytes.div_ceil(1_000_000));
         let used = if row.is_used { "yes" } else { "no" };
-        println!(
-            "{}",
-            escape(&format!("{name:<width$}   {id}   {size:<8}   {used:<4}   {}", row.nodes.join(",")))
-        );
+        lines.push([name.to_string(), id.to_string(), ByteSize(row.bytes).to_string(), used.to_owned(), row.nodes.join(",")]);
     }
+    print!("{}", api_machinery::terminal::table(["NAME", "ID", "SIZE", "USED", "NODES"], &lines));
     Ok(())
 }
 

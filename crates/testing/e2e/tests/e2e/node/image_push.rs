@@ -176,9 +176,9 @@ fn imported_and_pushed_layers_are_not_sent(site: &Site<'_>) {
     let first = site.archive("web-1.tar", "docker", "a.test/web:1,ARCH,busybox,base:3000,one");
     let output = site.succeeds(
         &format!("push {first}"),
-        "shop: a.test/web:1 lacks 2 of 3 layers…shop: has a.test/web:1; sent 3.0 MB",
+        "shop: a.test/web:1 lacks 2 of 3 layers…shop: has a.test/web:1; sent 2.9 MiB",
     );
-    assert_shows(&output, "skiff-node: has a.test/web:1; sent 3.0 MB");
+    assert_shows(&output, "skiff-node: has a.test/web:1; sent 2.9 MiB");
     assert_eq!(site.finish_pod(&waiting), "one");
 
     // Its layers have other digests than the first one's.
@@ -213,7 +213,7 @@ fn pulled_layers_are_not_sent(site: &Site<'_>) {
     );
 
     let derived = site.archive("derived.tar", "docker", "a.test/derived:1,ARCH,busybox,pulled:2000,derived");
-    site.succeeds(&format!("push {derived} --node skiff-node"), "lacks 1 of 3 layers, 10.2 kB");
+    site.succeeds(&format!("push {derived} --node skiff-node"), "lacks 1 of 3 layers, 10.0 KiB");
     assert_eq!(site.finish_pod(&site.create_pod("skiff-node", "a.test/derived:1")), "derived");
 }
 
@@ -400,7 +400,7 @@ fn a_power_cut_is_resumed(site: &Site<'_>, small: &str) {
     site.boot_shop();
     site.succeeds(
         &push,
-        "lacks 2 of 3 layers, 5.0 MB, resuming at…lacks 1 of 3 layers, 5.0 MB\n…has a.test/cut:1",
+        "lacks 2 of 3 layers, 4.8 MiB, resuming at…lacks 1 of 3 layers, 4.8 MiB\n…has a.test/cut:1",
     );
     assert_eq!(site.version_in("a.test/cut:1"), "cut");
     assert_eq!(site.uploaded_bytes(), 0);

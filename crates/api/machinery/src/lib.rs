@@ -56,5 +56,6 @@ pub use json::scan;
 pub use json::untrusted_json;
 pub use text::image_name;
 pub use text::query;
+pub use text::yaml_writer;
 pub use text::shell;
 pub use text::terminal;

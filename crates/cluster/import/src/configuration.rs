@@ -131,6 +131,6 @@ fn yaml_scalar(text: &str) -> String {
     if is_plain && !text.starts_with('-') && !text.eq_ignore_ascii_case("null") {
         text.to_owned()
     } else {
-        api_machinery::terminal::json(&Value::from(text))
+        api_machinery::yaml_writer::to_line(&Value::from(text))
     }
 }

@@ -296,15 +296,6 @@ fn render_values(values: &[String]) -> String {
     }
 }
 
-/// Only printable ASCII is left as it is, since YAML knows more line breaks than JSON.
 fn quote(value: &str) -> String {
-    let mut quoted = String::from('"');
-    for letter in value.chars() {
-        match letter {
-            '"' | '\\' => quoted.extend(['\\', letter]),
-            ' '..='~' => quoted.push(letter),
-            _ => quoted += &format!("\\U{:08x}", u32::from(letter)),
-        }
-    }
-    quoted + "\""
+    api_machinery::yaml_writer::to_line(&value.into())
 }

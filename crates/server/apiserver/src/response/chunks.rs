@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_machinery::yaml_writer;
 use api_machinery::negotiate::Media;
 use api_machinery::status::ApiError;
 use api_machinery::table::RowBuffer;
@@ -11,7 +12,6 @@ use serde_json::Value;
 use super::protobuf::ProtobufEncoder;
 use super::shared::{self, MAX_COPIED_BYTES, Sharing};
 use super::table::ItemRenderer;
-use super::yaml;
 use crate::limits::memory::MemoryBudgets;
 use crate::storage::watch::CachedObject;
 
@@ -76,8 +76,8 @@ impl ListEncoder {
                 head.pop();
                 [&head, &b",\""[..], field.as_bytes(), b"\":["].concat().into()
             }
-            Media::Yaml if item_bytes == 0 => format!("{}\"{field}\": []\n", yaml::to_string(list)).into(),
-            Media::Yaml => format!("{}\"{field}\":\n", yaml::to_string(list)).into(),
+            Media::Yaml if item_bytes == 0 => format!("{}{field}: []\n", yaml_writer::to_text(list)).into(),
+            Media::Yaml => format!("{}{field}:\n", yaml_writer::to_text(list)).into(),
             Media::Protobuf => api_protobuf::list::head(list, item_bytes)?,
         })
     }
@@ -148,7 +148,7 @@ impl ListEncoder {
             }
             Media::Yaml => {
                 let item = Value::Array(vec![self.items.value(object)]);
-                out.extend_from_slice(yaml::to_string(&item).as_bytes());
+                out.extend_from_slice(yaml_writer::to_text(&item).as_bytes());
             }
             Media::Protobuf => {
                 if self.protobuf.as_ref().and_then(|protobuf| protobuf.write_item(object, out)).is_none() {

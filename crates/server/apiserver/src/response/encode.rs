@@ -2,6 +2,7 @@
 
 use std::io::Write as _;
 
+use api_machinery::yaml_writer;
 use api_machinery::negotiate::{Media, PROTOBUF};
 use api_machinery::status::ApiError;
 use bytes::Bytes;
@@ -9,7 +10,7 @@ use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, R
 use http::{Response, StatusCode};
 use serde_json::Value;
 
-use super::{error_limits, warning_limits, yaml};
+use super::{error_limits, warning_limits};
 use crate::call::negotiate::Accept;
 use crate::types::Body;
 use crate::types::body::full;
@@ -46,7 +47,7 @@ pub fn value_response(value: &Value, accept: Accept) -> Result<Response<Body>, A
 fn serialize(value: &Value, format: Media) -> Result<Bytes, ApiError> {
     Ok(match format {
         Media::Json => value.to_string().into(),
-        Media::Yaml => yaml::to_string(value).into(),
+        Media::Yaml => yaml_writer::to_text(value).into(),
         Media::Protobuf => api_protobuf::encode_response(value)?,
     })
 }

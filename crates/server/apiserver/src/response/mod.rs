@@ -16,7 +16,6 @@ mod shared;
 mod table;
 mod warning_limits;
 pub mod websocket;
-mod yaml;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::connect::HandshakeError;
 use anyhow::{Context as _, Result, ensure};
 use api_client::identity::Identity;
 use api_machinery::value_ext::ValueExt;
@@ -30,8 +31,6 @@ const ROTATION_INTERVAL: Duration = Duration::from_secs(3);
 /// The backoff while certificates are being replaced.
 const RENEWAL_BACKOFF: Backoff = Backoff::from_millis(250, 10_000);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// How rustls reports a certificate of another CA, with another name or with the same.
-const UNTRUSTED_SERVER_ERRORS: [&str; 2] = ["UnknownIssuer", "BadSignature"];
 
 /// The SHA-256 of the first certificate in a PEM text.
 pub fn fingerprint(pem: &str) -> String {
@@ -69,14 +68,15 @@ pub(crate) struct AuthorityFollower {
 
 impl AuthorityFollower {
     /// Every client of the node fails when the server has another CA. Only this one logs the remedy.
-    fn report_untrusted_server(&self, error: &str) {
-        if !UNTRUSTED_SERVER_ERRORS.iter().any(|cause| error.contains(cause)) {
+    fn report_untrusted_server(&self, error: &anyhow::Error) {
+        let handshake = error.chain().find_map(|cause| cause.downcast_ref::<HandshakeError>());
+        if !handshake.is_some_and(HandshakeError::is_from_other_authority) {
             return;
         }
 
         let directory = self.path.parent().unwrap_or(&self.path).display();
         tracing::error!(
-            error,
+            error = format!("{error:#}"),
             "the server's certificate is not signed by the CA that this node joined with: the server was reinstalled or \
              belongs to another cluster, or the connection is being intercepted. To join it, stop the agent, delete \
              {directory}, and start the agent with a token of that server"
@@ -119,7 +119,7 @@ impl AuthorityFollower {
             Ok(response) => response,
             // The kubelet reports a server that is down, and other API servers do not have this operation.
             Err(error) => {
-                self.report_untrusted_server(&format!("{error:#}"));
+                self.report_untrusted_server(&error);
                 return Ok(());
             }
         };

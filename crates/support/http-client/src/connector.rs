@@ -1,4 +1,4 @@
-//! Opens the connections of a client's pool: TCP, then a proxy if one applies, then TLS.
+//! Opens every HTTP connection, also those to API servers: TCP, then a proxy if one applies, then TLS.
 
 use std::io;
 use std::pin::Pin;
@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use api_machinery::tunnel::TIMEOUT;
 use anyhow::{Context as _, Result, anyhow, bail};
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
@@ -25,10 +26,12 @@ use crate::dial::{self, Attempt, Dialer, host, is_https, port};
 use crate::exchange;
 use crate::proxy::Proxies;
 use crate::proxy_url::ProxyUrl;
-use crate::tls::{describe_tls_error, tls_config};
+use crate::tls::{HandshakeError, tls_config};
 
 /// For all steps together. The pool completes a connection even if its request has found another, so it needs its own limit.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// For reaching a proxy, and for its own connection to the server.
+const TUNNEL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How a client connects.
 #[derive(Default)]
@@ -43,15 +46,51 @@ pub struct ClientOptions {
     pub dialer: Option<Box<dyn Dialer>>,
 }
 
+/// A connection that is ready for requests.
+pub enum Opened {
+    /// Without TLS.
+    Plain(Stream),
+    /// With TLS, whose handshake has chosen the protocol.
+    Tls(Box<TlsStream<Stream>>),
+}
+
+impl Opened {
+    /// Whether the server has chosen HTTP/2.
+    pub fn is_http2(&self) -> bool {
+        matches!(self, Self::Tls(stream) if stream.get_ref().1.alpn_protocol() == Some(b"h2"))
+    }
+
+    /// Its bytes.
+    pub fn into_stream(self) -> Stream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) => stream,
+        }
+    }
+}
+
+/// The protocols that a connection offers in its TLS handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocols {
+    /// Those of the TLS configuration, usually none.
+    AsConfigured,
+    /// Only HTTP/1.1, which can be upgraded.
+    Http1,
+    /// HTTP/2, and HTTP/1.1 for a server that lacks it.
+    PreferHttp2,
+}
+
+/// Connects to servers. Clones share their options.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub struct Connector {
     options: Arc<ClientOptions>,
     system_tls: Arc<OnceLock<Arc<ClientConfig>>>,
     offers_http2: bool,
 }
 
 impl Connector {
-    pub(crate) fn new(options: ClientOptions) -> Connector {
+    /// Connects to nothing yet.
+    pub fn new(options: ClientOptions) -> Connector {
         Connector { options: Arc::new(options), system_tls: Arc::default(), offers_http2: false }
     }
 
@@ -69,13 +108,9 @@ impl Connector {
             return Ok(PooledStream { stream, is_forwarded, is_http2: false });
         }
 
-        let mut config = Arc::unwrap_or_clone(self.tls_config()?);
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-        let name = self.options.server_name.as_deref().unwrap_or(host(url));
-        let stream = handshake(self.dial(url).await?, Arc::new(config), name).await?;
-
-        let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-        Ok(PooledStream { stream: TokioIo::new(Box::new(stream)), is_forwarded, is_http2 })
+        let opened = self.open(url, Protocols::PreferHttp2).await?;
+        let is_http2 = opened.is_http2();
+        Ok(PooledStream { stream: TokioIo::new(opened.into_stream()), is_forwarded, is_http2 })
     }
 
     /// Proxies commonly refuse to tunnel plain HTTP. They take requests with the whole URL instead.
@@ -97,31 +132,61 @@ impl Connector {
         self.forwarding_proxy(url)?.authorization()
     }
 
+    /// A connection to the server, or to a proxy that forwards requests to it.
     pub(crate) async fn connect(&self, url: &Uri) -> Result<Stream> {
         if !matches!(url.scheme_str(), Some("http" | "https")) {
             bail!("unsupported protocol scheme {:?}", url.scheme_str().unwrap_or_default());
         }
-        let proxies = &self.options.proxies;
-        let describe_failure = |proxy| format!("proxyconnect tcp: {}", proxies.describe(proxy, url));
-        if let Some(proxy) = self.forwarding_proxy(url) {
-            let connected = self.clone().connect_to_proxy(proxy.address().clone()).await;
-            return connected.with_context(|| describe_failure(proxy));
+
+        match self.forwarding_proxy(url) {
+            Some(proxy) => {
+                let connected = self.clone().connect_to_proxy(proxy.address().clone()).await;
+                connected.with_context(|| self.describe_proxy_failure(proxy, url))
+            }
+            None => Ok(self.open(url, Protocols::AsConfigured).await?.into_stream()),
         }
+    }
 
-        let stream = match proxies.proxy_for(url).transpose().context("proxyconnect tcp")? {
-            Some(proxy) => self.open_tunnel(proxy, url)?.await.with_context(|| describe_failure(proxy))?,
-            None => self.dial(url).await?,
-        };
+    /// A connection to the server itself, through a tunnel if it has a proxy. It takes a bounded time.
+    pub fn open<'a>(&'a self, url: &'a Uri, protocols: Protocols) -> BoxFuture<'a, Result<Opened>> {
+        Box::pin(async move {
+            let stream = match self.options.proxies.proxy_for(url).transpose().context("proxyconnect tcp")? {
+                Some(proxy) => {
+                    let tunnel = tokio::time::timeout(TUNNEL_TIMEOUT, self.open_tunnel(proxy, url)?).await;
+                    let tunnel = tunnel.unwrap_or_else(|_| Err(anyhow!(TIMEOUT)));
+                    tunnel.with_context(|| self.describe_proxy_failure(proxy, url))?
+                }
+                None => self.dial(url).await?,
+            };
+            if !is_https(url) {
+                return Ok(Opened::Plain(stream));
+            }
 
-        let name = self.options.server_name.as_deref().unwrap_or(host(url));
-        if is_https(url) { self.start_tls(stream, name).await } else { Ok(stream) }
+            let mut config = self.tls_config()?;
+            match protocols {
+                Protocols::AsConfigured => {}
+                Protocols::Http1 => Arc::make_mut(&mut config).alpn_protocols = vec![b"http/1.1".to_vec()],
+                Protocols::PreferHttp2 => {
+                    Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+                }
+            }
+            let name = self.options.server_name.as_deref().unwrap_or(host(url));
+            Ok(Opened::Tls(Box::new(handshake(stream, config, name).await?)))
+        })
+    }
+
+    fn describe_proxy_failure(&self, proxy: &ProxyUrl, url: &Uri) -> String {
+        format!("proxyconnect tcp: {}", self.options.proxies.describe(proxy, url))
     }
 
     /// As in Go, an HTTPS proxy is verified with the same CAs as the server.
     fn connect_to_proxy(self, proxy: Uri) -> Attempt<'static> {
         Box::pin(async move {
             let stream = self.dial(&proxy).await?;
-            if is_https(&proxy) { self.start_tls(stream, host(&proxy)).await } else { Ok(stream) }
+            if !is_https(&proxy) {
+                return Ok(stream);
+            }
+            Ok(Box::new(handshake(stream, self.tls_config()?, host(&proxy)).await?) as Stream)
         })
     }
 
@@ -152,12 +217,8 @@ impl Connector {
     fn dial<'a>(&'a self, url: &'a Uri) -> Attempt<'a> {
         match &self.options.dialer {
             Some(dialer) => dialer.dial(host(url), port(url)),
-            None => dial::dial_tcp(host(url), port(url)).boxed(),
+            None => dial::dial_tcp(host(url), port(url)).map_ok(|stream| Box::new(stream) as Stream).boxed(),
         }
-    }
-
-    async fn start_tls(&self, stream: Stream, name: &str) -> Result<Stream> {
-        Ok(Box::new(handshake(stream, self.tls_config()?, name).await?))
     }
 
     fn tls_config(&self) -> Result<Arc<ClientConfig>> {
@@ -173,7 +234,7 @@ impl Connector {
 
 async fn handshake(stream: Stream, config: Arc<ClientConfig>, name: &str) -> Result<TlsStream<Stream>> {
     let name = ServerName::try_from(name.to_owned()).with_context(|| name.to_owned())?;
-    exchange::handshake(stream, config, name).await.map_err(|error| anyhow!(describe_tls_error(&error)))
+    exchange::handshake(stream, config, name).await.map_err(|error| HandshakeError(error).into())
 }
 
 impl Service<Uri> for Connector {

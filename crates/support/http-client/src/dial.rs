@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use futures::future::BoxFuture;
@@ -44,15 +45,16 @@ pub(crate) fn port(url: &Uri) -> u16 {
     })
 }
 
-pub(crate) async fn dial_tcp(host: &str, port: u16) -> Result<Stream> {
+/// Connects to the first of a host's addresses that responds.
+pub async fn dial_tcp(host: &str, port: u16) -> Result<TcpStream> {
     let addresses = resolve(host, port).await?;
     let attempts = addresses.into_iter().map(|address| dial_address(address).boxed()).collect();
     first_to_connect(attempts).await
 }
 
-async fn dial_address(address: SocketAddr) -> Result<Stream> {
+async fn dial_address(address: SocketAddr) -> Result<TcpStream> {
     match tokio::time::timeout(DIAL_TIMEOUT, transport::tcp::connect(address)).await {
-        Ok(Ok(stream)) => Ok(Box::new(stream)),
+        Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => bail!("dial tcp {address}: {}", dial_error(&error)),
         Err(_) => bail!("dial tcp {address}: {TIMEOUT}"),
     }
@@ -80,7 +82,7 @@ fn alternate_families(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
 }
 
 /// Starts each attempt when an earlier one has failed or had its head start. If all fail, the error is that of the first.
-pub async fn first_to_connect(attempts: Vec<Attempt<'_>>) -> Result<Stream> {
+pub async fn first_to_connect<S>(attempts: Vec<BoxFuture<'_, Result<S>>>) -> Result<S> {
     let mut waiting = attempts.into_iter().enumerate();
     let mut running = FuturesUnordered::new();
     let mut first_error = None;

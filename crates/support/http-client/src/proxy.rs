@@ -17,12 +17,13 @@ pub fn exempt_from_proxies(entries: Vec<String>) {
 }
 
 /// A client's proxies. By default there are none.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Proxies {
     https: Option<Result<ProxyUrl, InvalidProxy>>,
     http: Option<Result<ProxyUrl, InvalidProxy>>,
-    /// The entries of `NO_PROXY`, in lower case. `None` if that variable does not apply.
+    /// The entries of `NO_PROXY`, in lower case. `None` if the proxy was chosen for the client's one server.
     exemptions: Option<Vec<String>>,
+    is_from_variables: bool,
 }
 
 impl Proxies {
@@ -36,9 +37,16 @@ impl Proxies {
         Proxies::from_variables(&|name| std::env::var(name).ok())
     }
 
-    /// One proxy for all HTTPS requests. `None` if the URL is invalid.
-    pub(crate) fn from_url(url: &str) -> Option<Proxies> {
-        Some(Proxies { https: Some(Ok(ProxyUrl::parse(url).ok()?)), ..Proxies::default() })
+    /// One proxy for all requests, as a kubeconfig's `proxy-url`. As in client-go, that includes those to this machine.
+    pub fn from_url(url: &str) -> Result<Proxies, InvalidProxy> {
+        let proxy = Some(Ok(ProxyUrl::parse(url)?));
+        Ok(Proxies { https: proxy.clone(), http: proxy, ..Proxies::default() })
+    }
+
+    /// The same for what [`proxy_from_variables`] has returned.
+    pub fn from_variable(value: &str) -> Result<Proxies, InvalidProxy> {
+        let proxy = Some(Ok(ProxyUrl::from_variable(value)?));
+        Ok(Proxies { https: proxy.clone(), http: proxy, exemptions: None, is_from_variables: true })
     }
 
     pub(crate) fn from_variables(lookup: &dyn Fn(&str) -> Option<String>) -> Proxies {
@@ -49,31 +57,34 @@ impl Proxies {
             https: read_proxy("HTTPS_PROXY", lookup).or_else(|| read_fallback_proxy(lookup)),
             http: read_proxy("HTTP_PROXY", lookup).or_else(|| read_fallback_proxy(lookup)),
             exemptions: Some(entries.map(|entry| entry.trim().to_ascii_lowercase()).collect()),
+            is_from_variables: true,
         }
     }
 
     /// The only way to the URL: a proxy that fails or is invalid is not bypassed. `None` for a direct connection.
     pub(crate) fn proxy_for(&self, url: &Uri) -> Option<Result<&ProxyUrl, InvalidProxy>> {
         let proxy = if is_https(url) { self.https.as_ref()? } else { self.http.as_ref()? };
+        let proxy = proxy.as_ref().map_err(|error| *error);
+        let Some(exemptions) = &self.exemptions else { return Some(proxy) };
 
         let host = host(url).to_ascii_lowercase();
         let is_local =
             host == "localhost" || parse_address(&host).is_some_and(|address| address.is_loopback());
-        let is_exempt = self.exemptions.iter().flatten().any(|entry| exempts(entry, &host, port(url)));
-        if is_local || is_exempt { None } else { Some(proxy.as_ref().map_err(|error| *error)) }
+        let is_exempt = exemptions.iter().any(|entry| exempts(entry, &host, port(url)));
+        if is_local || is_exempt { None } else { Some(proxy) }
     }
 
     /// For errors: the URL's proxy without its credentials, and why it applies.
     pub(crate) fn describe(&self, proxy: &ProxyUrl, url: &Uri) -> String {
         let name = format!("proxy {}:{}", proxy.address().host().unwrap_or_default(), port(proxy.address()));
-        if self.exemptions.is_none() {
+        if !self.is_from_variables {
             return name;
         }
         format!("{name} (NO_PROXY does not list {})", host(url))
     }
 }
 
-/// The value of the proxy variable that applies to `url`, for a client with a connector of its own.
+/// The value of the proxy variable that kubectl would use for `url`.
 pub fn proxy_from_variables(url: &Uri, lookup: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let proxy = read_variable(if is_https(url) { "HTTPS_PROXY" } else { "HTTP_PROXY" }, lookup)?;
     Proxies::from_variables(lookup).proxy_for(url).is_some().then_some(proxy)

@@ -15,7 +15,7 @@ pub struct InvalidProxy;
 
 /// An HTTP, HTTPS or SOCKS5 proxy.
 #[derive(Clone)]
-pub struct ProxyUrl {
+pub(crate) struct ProxyUrl {
     address: Uri,
     /// The user and the password, which need not be UTF-8.
     credentials: Option<(Vec<u8>, Vec<u8>)>,

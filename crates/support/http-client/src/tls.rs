@@ -4,6 +4,8 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use rustls_pki_types::UnixTime;
+use jiff::Timestamp;
 use offload::PathExt;
 use rustls::{CertificateError, ClientConfig, InvalidMessage};
 use trust::Roots;
@@ -155,8 +157,22 @@ fn read_file(file: &Path, visit: Visit<'_>) -> io::Result<()> {
     Ok(())
 }
 
+/// A TLS handshake has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe_tls_error(.0))]
+pub struct HandshakeError(pub(crate) ExchangeError);
+
+impl HandshakeError {
+    /// Whether the server's certificate is from another CA, with another name or with the same.
+    pub fn is_from_other_authority(&self) -> bool {
+        let ExchangeError::Tls(io) = &self.0 else { return false };
+        let cause = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        matches!(cause, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)))
+    }
+}
+
 /// Describes a failed handshake, in Go's wording where there is one.
-pub(crate) fn describe_tls_error(error: &ExchangeError) -> String {
+fn describe_tls_error(error: &ExchangeError) -> String {
     let ExchangeError::Tls(io) = error else {
         return error.to_string();
     };
@@ -170,14 +186,22 @@ pub(crate) fn describe_tls_error(error: &ExchangeError) -> String {
 
     let why = match why {
         CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
-        CertificateError::ExpiredContext { .. } | CertificateError::NotValidYetContext { .. } => {
-            "certificate has expired or is not yet valid".to_owned()
-        }
+        CertificateError::ExpiredContext { time, not_after } => describe_validity(*time, "after", *not_after),
+        CertificateError::NotValidYetContext { time, not_before } => describe_validity(*time, "before", *not_before),
         CertificateError::BadEncoding => "malformed certificate".to_owned(),
         CertificateError::Other(violation) => violation.to_string(),
         other => other.to_string(),
     };
     format!("tls: failed to verify certificate: x509: {why}")
+}
+
+/// The times tell a wrong clock from an old certificate.
+fn describe_validity(now: UnixTime, relation: &str, limit: UnixTime) -> String {
+    let [now, limit] = [now, limit].map(|time| {
+        let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        Timestamp::from_second(seconds).unwrap_or(Timestamp::MAX)
+    });
+    format!("certificate has expired or is not yet valid: current time {now} is {relation} {limit}")
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use transport::cork::Corked;
+use http_client::Opened;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::HOST;
@@ -20,7 +22,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tower::BoxError;
 
-use super::connector::NegotiatedStream;
 
 /// Interval of HTTP/2 pings, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -53,16 +54,16 @@ struct State {
 }
 
 impl Connection {
-    pub(super) async fn start(stream: NegotiatedStream) -> Result<(Arc<Self>, Driver), BoxError> {
+    pub(super) async fn start(stream: Opened) -> Result<(Arc<Self>, Driver), BoxError> {
         if stream.is_http2() {
             return tokio::time::timeout(2 * PING_INTERVAL, Self::start_http2(stream)).await?;
         }
 
-        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, driver) = http1::handshake(TokioIo::new(stream.into_stream())).await?;
         Ok((Self::new(Sender::Http1(sender), 1), driver.with_upgrades().boxed()))
     }
 
-    async fn start_http2(stream: NegotiatedStream) -> Result<(Arc<Self>, Driver), BoxError> {
+    async fn start_http2(stream: Opened) -> Result<(Arc<Self>, Driver), BoxError> {
         let progress = Arc::new(Notify::new());
         let (sender, mut driver) = http2::Builder::new(ObservedExecutor(progress.clone()))
             .timer(TokioTimer::new())
@@ -71,7 +72,7 @@ impl Connection {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .initial_max_send_streams(0)
-            .handshake(TokioIo::new(stream))
+            .handshake(TokioIo::new(Corked::new(stream.into_stream())))
             .await?;
 
         // The limit is in the server's first frame. If we guessed too high, hyper would queue requests behind watches.

@@ -16,26 +16,25 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
+use transport::stream::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
-use http_client::ProxyUrl;
-pub use http_client::exempt_from_proxies;
+pub use http_client::{HandshakeError, exempt_from_proxies};
+use http_client::{ClientOptions, Opened, Protocols, Proxies};
 use instrumentation::Component;
 use kube::client::Body;
 use offload::Mutex;
 use offload::PathExt;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
-use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tower::BoxError;
 
 use self::connection::ResponseBody;
-use self::connector::{Connector, HANDSHAKE_TIMEOUT, Proxy, server_name};
+use self::connector::Connector;
 use self::http_transport::Transport;
 use crate::deadline::{Deadline, DeadlineBody};
 use crate::failover::Failover;
@@ -59,8 +58,8 @@ pub enum ConnectError {
     #[error("invalid {0}: {1}")]
     Invalid(&'static str, String),
     /// The server cannot be reached.
-    #[error("failed to connect to {0}: {1}")]
-    Unreachable(String, std::io::Error),
+    #[error("failed to connect to {0}: {1:#}")]
+    Unreachable(String, anyhow::Error),
     /// rustls rejects a certificate or key.
     #[error(transparent)]
     Tls(#[from] rustls::Error),
@@ -230,23 +229,17 @@ pub async fn dedicated(
     server: &str,
     authority: &[u8],
     identity: &Arc<Identity>,
-) -> Result<(TlsStream<TcpStream>, String), ConnectError> {
+) -> Result<(TlsStream<Stream>, String), ConnectError> {
     let uri = parse_server_url(server, &Scheme::HTTPS)?;
-    let name = server_name(&uri).ok_or_else(|| ConnectError::Server(server.to_owned()))?;
-
     let mut config = verifying_tls_config(identity.authority().as_deref().unwrap_or(authority))?;
     config.client_auth_cert_resolver = identity.clone();
-    config.alpn_protocols = vec![b"http/1.1".to_vec()];
 
-    let connecting = async {
-        let stream = TcpStream::connect((name.to_str().into_owned(), uri.port_u16().unwrap_or(443))).await?;
-        stream.set_nodelay(true)?;
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await
+    let options = ClientOptions { tls: Some(Arc::new(config)), ..ClientOptions::default() };
+    let stream = match http_client::Connector::new(options).open(&uri, Protocols::Http1).await {
+        Ok(Opened::Tls(stream)) => *stream,
+        Ok(Opened::Plain(_)) => return Err(ConnectError::Server(server.to_owned())),
+        Err(error) => return Err(ConnectError::Unreachable(server.to_owned(), error)),
     };
-    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, connecting)
-        .await
-        .unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
-        .map_err(|error| ConnectError::Unreachable(server.to_owned(), error))?;
     Ok((stream, uri.authority().map(ToString::to_string).unwrap_or_default()))
 }
 
@@ -275,35 +268,33 @@ impl ConnectionPool {
         Self::new(endpoint, tls)
     }
 
-    fn new(endpoint: &Endpoint, mut tls: ClientConfig) -> Result<Self, ConnectError> {
+    fn new(endpoint: &Endpoint, tls: ClientConfig) -> Result<Self, ConnectError> {
         let is_plain = endpoint.verification == Verification::PlainHttp;
         let scheme = if is_plain { Scheme::HTTP } else { Scheme::HTTPS };
         let server = parse_server_url(&endpoint.server, &scheme)?;
-        let name = match &endpoint.tls_server_name {
-            Some(name) => ServerName::try_from(name.clone())
+        match &endpoint.tls_server_name {
+            Some(name) => ServerName::try_from(name.as_str())
                 .map_err(|error| ConnectError::Invalid("tls-server-name", error.to_string()))?,
-            None => server_name(&server).ok_or_else(|| ConnectError::Server(endpoint.server.clone()))?,
+            None => ServerName::try_from(server.host().unwrap_or_default().trim_matches(['[', ']']))
+                .map_err(|_| ConnectError::Server(endpoint.server.clone()))?,
         };
 
         // The URL is not repeated: it may hold a password.
-        let invalid =
-            || ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned());
-        let proxy = match (&endpoint.proxy_url, &endpoint.environment_proxy) {
-            (Some(url), _) => Some(Proxy::new(ProxyUrl::parse(url).map_err(|_| invalid())?, &tls)),
-            (None, Some(url)) => Some(
-                Proxy::from_environment(url, &tls)
-                    .map_err(|error| ConnectError::Invalid("proxy variable", error.to_string()))?,
-            ),
-            (None, None) => None,
+        let proxies = match (&endpoint.proxy_url, &endpoint.environment_proxy) {
+            (Some(url), _) => Proxies::from_url(url)
+                .map_err(|_| ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned()))?,
+            (None, Some(value)) => Proxies::from_variable(value)
+                .map_err(|error| ConnectError::Invalid("proxy variable", error.to_string()))?,
+            (None, None) => Proxies::default(),
         };
 
-        tls.alpn_protocols = vec![b"http/1.1".to_vec()];
-        if !endpoint.is_http1_only {
-            tls.alpn_protocols.insert(0, b"h2".to_vec());
-        }
-
-        let tls = if is_plain { None } else { Some(TlsConnector::from(Arc::new(tls))) };
-        let connector = Connector { proxy, tls, name, failover: endpoint.failover.clone() };
+        let connector = Connector {
+            proxies,
+            tls: Arc::new(tls),
+            protocols: if endpoint.is_http1_only { Protocols::Http1 } else { Protocols::PreferHttp2 },
+            server_name: endpoint.tls_server_name.clone(),
+            failover: endpoint.failover.clone(),
+        };
         let http = Transport::new(connector, server.clone(), endpoint);
         Ok(Self { http, authority: server.authority().cloned(), component: endpoint.component })
     }

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use http::Uri;
-use rustls_pki_types::ServerName;
 use tower::BoxError;
 
 use super::connection::{Connection, Driver};
@@ -23,7 +22,7 @@ pub(super) async fn connect(
     server: &Uri,
 ) -> Result<(Arc<Connection>, Driver), BoxError> {
     let Some(failover) = &connector.failover else {
-        return Connection::start(connector.clone().open(server.clone()).await?).await;
+        return Connection::start(connector.clone().open(server).await?.0).await;
     };
 
     let attempts = (0_u32..).zip(failover.targets()).map(|(position, target)| {
@@ -45,11 +44,10 @@ async fn connect_to(
 ) -> Result<(Arc<Connection>, Driver), BoxError> {
     let mut url = server.clone();
     if let Some(address) = target {
-        connector.name = ServerName::try_from(API_SERVER_NAME)?;
+        connector.server_name = Some(API_SERVER_NAME.to_owned());
         url = format!("https://{address}").parse()?;
     }
-    let stream = connector.open(url).await?;
-    let socket = stream.socket();
+    let (stream, socket) = connector.open(&url).await?;
     let (connection, mut driver) = Connection::start(stream).await?;
 
     if let Some(check) = failover.check() {

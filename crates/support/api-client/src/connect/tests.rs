@@ -379,5 +379,15 @@ async fn the_environments_proxy_is_not_bypassed_when_it_fails() {
     let refuse = async { drop(listener.accept().await.expect("a connection")) };
     let (response, ()) = tokio::join!(get(&client), refuse);
     let error = format!("{:?}", response.expect_err("no tunnel"));
-    assert!(error.contains(&format!("proxy http://{proxy}/ (NO_PROXY does not list 127.0.0.1)")), "{error}");
+    assert!(error.contains(&format!("proxy {proxy} (NO_PROXY does not list 127.0.0.1)")), "{error}");
+}
+
+#[tokio::test]
+async fn a_certificate_of_another_authority_is_known_by_its_type() {
+    let (fixture, other) = (Fixture::start().await, Fixture::start().await);
+    let client = fixture.client(other.cluster(), json!({"token": "t"})).expect("a client");
+
+    let error = anyhow::Error::new(get(&client).await.expect_err("another CA"));
+    let handshake = error.chain().find_map(|cause| cause.downcast_ref::<HandshakeError>());
+    assert!(handshake.is_some_and(HandshakeError::is_from_other_authority), "{error:#}");
 }

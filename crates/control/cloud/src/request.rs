@@ -128,10 +128,11 @@ where
 /// Classifies a failed response by its status. A provider first checks for error codes that say more.
 pub fn classify(status: StatusCode, headers: &HeaderMap, message: String) -> ProviderError {
     let message = printable(&message);
-    let asks_to_wait = status.is_server_error() && headers.contains_key(header::RETRY_AFTER);
+    if let Some(http_client::retry::Failure::Throttled(_)) = http_client::retry::Failure::of_response(status, headers) {
+        return throttled(headers, message);
+    }
+
     match status.as_u16() {
-        429 => throttled(headers, message),
-        _ if asks_to_wait => throttled(headers, message),
         401 => ProviderError::Unauthenticated(message),
         403 => ProviderError::Forbidden(message),
         404 => ProviderError::NotFound(message),

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_client::redirect::{Redirects, origin_of};
 use anyhow::Context as _;
 use api_machinery::untrusted_json;
 use bytes::Bytes;
@@ -23,7 +24,6 @@ use super::gzip::GzipDecoder;
 use crate::error::{Error, Result, check_limit};
 use crate::registries::{Host, Registries, Tls, read_text};
 
-const MAX_REDIRECTS: usize = 10;
 const MAX_ERROR_BYTES: u64 = 16 << 10;
 /// An unwanted body is read up to this size and time. Beyond them, a new connection is cheaper.
 const MAX_DISCARDED_BYTES: u64 = 64 << 10;
@@ -52,30 +52,15 @@ impl<'a> Transport<'a> {
 
     /// Follows redirects. Credentials stay with the scheme, host and port of the first URL.
     pub async fn send(&self, mut request: Request<Bytes>) -> Result<Response> {
-        let mut is_from_other_origin = false;
-        for _ in 0..=MAX_REDIRECTS {
-            let url = request.uri().clone();
+        let mut redirects = Redirects::default();
+        loop {
             let mut response = self.send_with_retries(&request).await?;
-            response.is_from_other_origin = is_from_other_origin;
-            let target = match response.headers.get(LOCATION) {
-                Some(target) if response.status.is_redirection() => {
-                    resolve_url(&url, &String::from_utf8_lossy(target.as_bytes()))?
-                }
-                _ => return Ok(response),
-            };
-            response.discard().await;
-
-            if origin_of(&target) != origin_of(&url) {
-                // Only a request with a refresh token or a password has a body.
-                if !request.body().is_empty() {
-                    return Err(Error::InvalidResponse("the token server redirects to another host"));
-                }
-                request.headers_mut().remove(AUTHORIZATION);
-                is_from_other_origin = true;
+            response.is_from_other_origin = redirects.has_left_origin();
+            if !redirects.follow(&mut request, response.status, &response.headers)? {
+                return Ok(response);
             }
-            *request.uri_mut() = target;
+            response.discard().await;
         }
-        Err(Error::InvalidResponse("more than 10 redirects"))
     }
 
     /// A server that is unreachable or silent is not retried, so that the next mirror gets its turn.
@@ -187,36 +172,9 @@ pub fn is_https(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-/// The scheme and host, and the port unless it is the default.
-fn origin_of(url: &Uri) -> String {
-    let default_port = if is_https(url) { 443 } else { 80 };
-    let scheme = url.scheme_str().unwrap_or_default();
-    let host = url.host().unwrap_or_default().to_ascii_lowercase();
-    match url.port_u16() {
-        Some(port) if port != default_port => format!("{scheme}://{host}:{port}"),
-        _ => format!("{scheme}://{host}"),
-    }
-}
-
 pub fn parse_url(text: &str) -> Result<Uri> {
     let url = text.parse::<Uri>().ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")));
-    url.ok_or(Error::InvalidResponse("a redirect or token server is not an HTTP URL"))
-}
-
-fn resolve_url(base: &Uri, target: &str) -> Result<Uri> {
-    let has_scheme = target.split(['/', '?']).next().is_some_and(|first| first.contains(':'));
-    let prefix = if has_scheme {
-        String::new()
-    } else if target.starts_with("//") {
-        format!("{}:", base.scheme_str().unwrap_or_default())
-    } else if target.starts_with('/') {
-        origin_of(base)
-    } else if target.starts_with('?') {
-        origin_of(base) + base.path()
-    } else {
-        origin_of(base) + base.path().trim_end_matches(|letter| letter != '/')
-    };
-    parse_url(&(prefix + target))
+    url.ok_or(Error::InvalidResponse("the token server is not an HTTP URL"))
 }
 
 pub struct Response {

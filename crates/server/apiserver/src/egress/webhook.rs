@@ -4,6 +4,7 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_client::redirect::{self, origin_of};
 use api_machinery::decode;
 use api_machinery::field::go_quote;
 use api_machinery::value_ext::ValueExt;
@@ -187,16 +188,8 @@ fn redirect_target(current: &Uri, response: &Response<Body>) -> Option<Uri> {
         return None;
     }
 
-    let location: Uri = response.headers().get(LOCATION)?.to_str().ok()?.parse().ok()?;
-    let is_same_server = match location.host() {
-        None => !location.path().starts_with("//"),
-        host => {
-            location.scheme() == current.scheme()
-                && host == current.host()
-                && location.port_u16().unwrap_or(443) == current.port_u16().unwrap_or(443)
-        }
-    };
-    if !is_same_server {
+    let location = redirect::target(current, response.status(), response.headers()).ok()??;
+    if origin_of(&location) != origin_of(current) {
         return None;
     }
 
@@ -368,7 +361,7 @@ mod tests {
     #[test]
     fn redirects_stay_on_the_same_server() {
         let follow = |location: &str| {
-            let response = Response::builder().status(307).header(LOCATION, location).body(full(""));
+            let response = Response::builder().status(307).header(http::header::LOCATION, location).body(full(""));
             redirect_target(&Uri::from_static("https://a.test:443/old"), &response.expect("a response"))
         };
         for location in ["/new?b", "https://a.test/new?b"] {

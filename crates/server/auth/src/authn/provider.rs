@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_client::redirect::Redirects;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::untrusted_json;
@@ -35,8 +36,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a token waits for a fetch.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
-const MAX_REDIRECTS: usize = 5;
-
 /// Where a provider is, and how it is verified.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Location {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use http_client::redirect::{self, Location, escape_reference};
 use api_machinery::query::has_valid_escapes;
 use api_machinery::go_text::join_host_port;
 use bytes::Bytes;
@@ -124,14 +125,10 @@ impl HttpTarget {
 
     /// The request that a `Location` header leads to; `None` if that is on another host.
     fn redirected(&self, location: &str) -> Result<Option<Self>, HttpError> {
-        let mut location = escape_reference(location);
-        if location.starts_with("//") {
-            location = format!("{}:{location}", self.scheme());
-        }
-        let has_scheme = location.split(['/', '?']).next().is_some_and(|first| first.ends_with(':'));
-        if !has_scheme {
-            return Ok(Some(Self { path: resolve_reference(&self.path, &location), ..self.clone() }));
-        }
+        let location = match redirect::resolve(self.scheme(), &self.path, location) {
+            Location::Path(path) => return Ok(Some(Self { path, ..self.clone() })),
+            Location::Url(url) => url,
+        };
 
         let uri: Uri = location.parse().map_err(|cause| HttpError::InvalidLocation { location, cause })?;
         if uri.host().map(|host| host.trim_matches(['[', ']'])) != Some(self.host.as_str()) {
@@ -181,42 +178,8 @@ fn without_scheme_and_host(url: &str) -> &str {
     }
 }
 
-/// Drops the fragment, and percent-encodes what cannot be in a request line.
-fn escape_reference(reference: &str) -> String {
-    let bytes = reference.bytes().take_while(|byte| *byte != b'#');
-    let escaped = bytes.map(|byte| match byte {
-        ..=b' ' | b'"' | b'<' | b'>' | b'`' | 0x7f.. => format!("%{byte:02X}"),
-        _ => char::from(byte).to_string(),
-    });
-    escaped.collect()
-}
-
 fn with_leading_slash(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
-}
-
-/// Resolves a relative reference against a path (RFC 3986, section 5.2).
-fn resolve_reference(base: &str, reference: &str) -> String {
-    let (path, query) = reference.split_at(reference.find('?').unwrap_or(reference.len()));
-    let base = base.split('?').next().unwrap_or(base);
-    let merged = match path {
-        "" => base.to_owned(),
-        _ if path.starts_with('/') => path.to_owned(),
-        _ => format!("{}/{path}", base.rsplit_once('/').map_or("", |(directory, _)| directory)),
-    };
-
-    let mut segments = Vec::new();
-    for segment in merged.split('/').skip(1) {
-        match segment {
-            "." => {}
-            ".." => segments.truncate(segments.len().saturating_sub(1)),
-            _ => segments.push(segment),
-        }
-    }
-    if merged.ends_with("/.") || merged.ends_with("/..") {
-        segments.push("");
-    }
-    format!("/{}{query}", segments.join("/"))
 }
 
 /// Probes once. As in upstream's `DoHTTPProbe`, 200 to 399 is success; a redirect that was not followed also gives a warning.

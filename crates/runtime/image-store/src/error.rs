@@ -59,6 +59,8 @@ pub enum Error {
     UnexpectedStatus { url: String, status: StatusCode, detail: String },
     #[error("invalid response from the registry: {0}")]
     InvalidResponse(&'static str),
+    #[error("invalid response from the registry: {0}")]
+    Redirect(http_client::redirect::RedirectError),
     #[error("invalid credentials: {0}")]
     InvalidCredentials(&'static str),
     /// One error for each endpoint, in the order in which they were tried.

@@ -1,5 +1,6 @@
 //! Gives `skiff import` a client, the server's flags and the simulation of `what-if`.
 
+use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, bail};
 use clap::{CommandFactory as _, Parser as _};
 use futures::FutureExt as _;
@@ -7,7 +8,6 @@ use futures::future::LocalBoxFuture;
 use import::command::{Dependencies, ImportFlags};
 use import::server_start::{Settings, Verdict};
 use settings::command_line::{CommandLine, Origin};
-use why::KubeconfigFlags;
 
 use crate::cli::{Command, Flags, PROGRAMS};
 use crate::cli::{checks, validation};

@@ -28,6 +28,7 @@ pub mod rate_limit;
 pub mod reload;
 pub mod selector;
 pub mod service_account;
+pub mod session;
 mod serving;
 mod throttling;
 mod time_slice;

@@ -5,14 +5,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use base64::engine::general_purpose::STANDARD;
+use base64::Engine as _;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::go_text::join_host_port;
 use api_machinery::value_ext::ValueExt;
-use http::header::{AUTHORIZATION, HeaderMap, HeaderName};
+use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use rustls::client::ResolvesClientCert;
 use serde_json::Value;
 
-use crate::kubeconfig::{authorization_header, data_or_file, find_entry, non_empty_field};
+use crate::kubeconfig::{self, current_context, data_or_file, non_empty_field};
 use crate::reloaded::Reloaded;
 
 /// The minimum time between two checks of a kubeconfig and the files that it names.
@@ -65,21 +67,19 @@ fn find_user<'a>(users: &'a Users, server: &str) -> Option<&'a Credentials> {
 }
 
 fn read_users(path: &Path) -> Result<Users> {
-    let bytes = offload::fs::read(path).context("cannot read the file")?;
-    let file = api_machinery::decode::yaml(&bytes, None)?.value;
+    let file = kubeconfig::read(path)?;
     let is_kubeconfig = file.is_object() && (file["users"].is_array() || file["users"].is_null());
     ensure!(is_kubeconfig, "expected a kubeconfig with a list of users");
 
     let mut users = Users::new();
     for entry in file.array_field("users") {
         let name = entry.str_field("name");
-        let credentials = read_user(path, &entry["user"]).with_context(|| format!("user {name:?}"))?;
+        let credentials = read_user(&entry["user"]).with_context(|| format!("user {name:?}"))?;
         ensure!(users.insert(name.to_owned(), credentials).is_none(), "user {name:?} is listed twice");
     }
 
     // Upstream's last resort is the user of the current context.
-    if let Some(name) = non_empty_field(&file, "current-context")
-        && let Ok(context) = find_entry(&file, "context", Some(name))
+    if let Ok(Some(context)) = current_context(&file)
         && let Some(current) = users.get(context.str_field("user")).cloned()
     {
         users.entry(ANY_HOST.to_owned()).or_insert(current);
@@ -87,7 +87,7 @@ fn read_users(path: &Path) -> Result<Users> {
     Ok(users)
 }
 
-fn read_user(path: &Path, user: &Value) -> Result<Credentials> {
+fn read_user(user: &Value) -> Result<Credentials> {
     for field in ["exec", "auth-provider"] {
         ensure!(
             user[field].is_null(),
@@ -96,13 +96,37 @@ fn read_user(path: &Path, user: &Value) -> Result<Credentials> {
     }
 
     let mut headers = impersonation_headers(user)?;
-    if let Some(authorization) = authorization_header(path, user)? {
+    if let Some(authorization) = authorization_header(user)? {
         headers.insert(AUTHORIZATION, authorization);
     }
 
-    let chain = data_or_file(path, user, "client-certificate")?;
-    let key = data_or_file(path, user, "client-key")?;
+    let chain = data_or_file(user, "client-certificate")?.unwrap_or_default();
+    let key = data_or_file(user, "client-key")?.unwrap_or_default();
     Ok(Credentials { certificate: parse_certificate(&chain, &key)?, headers })
+}
+
+pub(crate) fn authorization_header(user: &Value) -> Result<Option<HeaderValue>> {
+    for field in ["token", "password"] {
+        if !user[field].is_null() && !user[field].is_string() {
+            bail!("user.{field} must be a string: put it in quotes");
+        }
+    }
+
+    let from_file = String::from_utf8_lossy(&data_or_file(user, "tokenFile")?.unwrap_or_default()).trim().to_owned();
+    let token = if from_file.is_empty() { non_empty_field(user, "token") } else { Some(from_file.as_str()) };
+    let header = match (token, non_empty_field(user, "username")) {
+        (Some(token), _) => format!("Bearer {}", token.trim()),
+        (None, Some(name)) => {
+            let password = non_empty_field(user, "password").unwrap_or_default();
+            format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
+        }
+        (None, None) => return Ok(None),
+    };
+
+    let mut header = HeaderValue::from_bytes(header.as_bytes())
+        .map_err(|_| anyhow!("the user's token is not a valid header value"))?;
+    header.set_sensitive(true);
+    Ok(Some(header))
 }
 
 /// The headers for `as` and the related fields of a kubeconfig's user.
@@ -129,7 +153,7 @@ pub fn impersonation_headers(user: &Value) -> Result<HeaderMap> {
 
 fn append_impersonation(headers: &mut HeaderMap, suffix: &str, value: &Value) -> Result<()> {
     let name: HeaderName = format!("impersonate-{suffix}").parse()?;
-    let Some(Ok(value)) = value.as_str().map(|text| http::HeaderValue::from_bytes(text.as_bytes())) else {
+    let Some(Ok(value)) = value.as_str().map(|text| HeaderValue::from_bytes(text.as_bytes())) else {
         bail!("the impersonated {suffix} is not a valid header value");
     };
     headers.try_append(name, value)?;

@@ -1,178 +1,148 @@
-//! Reads the kubeconfig of a webhook: its cluster is the remote service, and its user is the API server.
+//! The one reader of kubeconfig files. What their clusters and users mean is left to webhooks, components and tools.
 //!
-//! This is not `api_client::kubeconfig`, because the same file means something else for a webhook. Here the server may be
-//! plain HTTP or unverified, the CA and the user are optional, a certificate is sent together with a token or a password,
-//! `tokenFile` overrides `token`, and `exec` is an error. A context without a cluster name selects the first cluster.
+//! kube's reader is not used: it does not bound YAML aliases, rejects entries that kubectl accepts, and takes a proxy from the
+//! environment, which would reroute the API traffic of existing nodes.
 
-use std::path::Path;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use api_machinery::decode::{self, DecodeError};
 use api_machinery::value_ext::ValueExt;
-use base64::Engine;
+use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderValue, Uri};
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::dial::is_https;
+const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The fields that name files, which are relative to their own kubeconfig.
+const FILE_FIELDS: [&str; 5] = [
+    "/cluster/certificate-authority",
+    "/user/client-certificate",
+    "/user/client-key",
+    "/user/tokenFile",
+    "/user/exec/command",
+];
 
-const UNSUPPORTED: [&str; 6] = ["exec", "auth-provider", "as", "as-uid", "as-groups", "as-user-extra"];
-
-/// The selected cluster and user, with the contents of the files that they name.
-#[derive(PartialEq)]
-pub struct Kubeconfig {
-    pub url: Uri,
-    pub authorities: Vec<u8>,
-    pub insecure: bool,
-    pub server_name: Option<String>,
-    pub proxy: Option<String>,
-    /// The client certificate and its key, in PEM; both empty if there is none.
-    pub client_certificate: Vec<u8>,
-    pub client_key: Vec<u8>,
-    pub authorization: Option<HeaderValue>,
+/// Why a kubeconfig cannot be used. The caller names the file.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The kubeconfig cannot be read.
+    #[error("cannot read the file: {0}")]
+    Unreadable(io::Error),
+    /// A file that it names cannot be read.
+    #[error("{field}: cannot read {path}: {error}")]
+    UnreadableField {
+        /// The field that names it.
+        field: &'static str,
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        error: io::Error,
+    },
+    /// It exceeds the limit.
+    #[error("the file is larger than 16 MiB")]
+    TooLarge,
+    /// It is not YAML.
+    #[error(transparent)]
+    Yaml(#[from] DecodeError),
+    /// It is a list or a scalar.
+    #[error("the file is not a kubeconfig")]
+    NotKubeconfig,
+    /// It lacks its current context.
+    #[error("current context {0:?} not found")]
+    NoContext(String),
+    /// The inline form of this field is damaged.
+    #[error("{0}-data is not valid base64")]
+    NotBase64(&'static str),
 }
 
-impl Kubeconfig {
-    /// Selects the current context, or the first cluster and user if there is none.
-    pub fn read(path: &Path) -> Result<Kubeconfig> {
-        let bytes = offload::fs::read(path).context("cannot read the file")?;
-        let file = api_machinery::decode::yaml(&bytes, None)?.value;
-        let (cluster, user) = select_entries(&file)?;
-        for field in UNSUPPORTED {
-            if !user[field].is_null() && user[field] != "" {
-                bail!("user.{field} is not supported for webhooks: use a client certificate or a token");
+/// Reads a kubeconfig, and makes the file names in it absolute. An empty one is null.
+pub fn read(path: &Path) -> Result<Value, ReadError> {
+    let mut bytes = Vec::new();
+    let file = offload::fs::File::open(path).map_err(ReadError::Unreadable)?;
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(ReadError::Unreadable)?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(ReadError::TooLarge);
+    }
+    parse(&bytes, path)
+}
+
+/// Like [`read`], for the contents of the file at `path`.
+pub fn parse(bytes: &[u8], path: &Path) -> Result<Value, ReadError> {
+    if bytes.trim_ascii().is_empty() {
+        return Ok(Value::Null);
+    }
+    let mut config = decode::yaml(decode::yaml::text(bytes)?.as_bytes(), None)?.value;
+    if !config.is_object() && !config.is_null() {
+        return Err(ReadError::NotKubeconfig);
+    }
+
+    let absolute = std::path::absolute(path).map_err(ReadError::Unreadable)?;
+    resolve_file_fields(&mut config, absolute.parent().unwrap_or(&absolute));
+    Ok(config)
+}
+
+fn resolve_file_fields(config: &mut Value, directory: &Path) {
+    for kind in ["clusters", "users"] {
+        for entry in config.get_mut(kind).and_then(Value::as_array_mut).into_iter().flatten() {
+            for field in FILE_FIELDS {
+                let Some(Value::String(name)) = entry.pointer_mut(field) else { continue };
+                // A bare command is looked up in PATH.
+                if !name.is_empty() && (name.contains('/') || !field.ends_with("command")) {
+                    *name = directory.join(&*name).to_string_lossy().into_owned();
+                }
             }
         }
-
-        let config = Kubeconfig {
-            url: parse_server_url(cluster)?,
-            authorities: data_or_file(path, cluster, "certificate-authority")?,
-            insecure: cluster["insecure-skip-tls-verify"] == true,
-            server_name: non_empty_field(cluster, "tls-server-name").map(str::to_owned),
-            proxy: non_empty_field(cluster, "proxy-url").map(str::to_owned),
-            client_certificate: data_or_file(path, user, "client-certificate")?,
-            client_key: data_or_file(path, user, "client-key")?,
-            authorization: authorization_header(path, user)?,
-        };
-
-        if config.insecure && !config.authorities.is_empty() && is_https(&config.url) {
-            bail!("specifying a root certificates file with the insecure flag is not allowed");
-        }
-        if config.proxy.is_some() && !is_https(&config.url) {
-            bail!("cluster.proxy-url needs an https:// server");
-        }
-        Ok(config)
     }
 }
 
-/// The cluster and the user. A missing user is `null`.
-fn select_entries(file: &Value) -> Result<(&Value, &Value)> {
-    let Some(context_name) = non_empty_field(file, "current-context") else {
-        let cluster = find_entry(file, "cluster", None)?;
-        return Ok((cluster, find_entry(file, "user", None).unwrap_or(&Value::Null)));
+/// The first file to set the current context wins, and so does the first entry of a name.
+pub fn merge(files: &[Value]) -> Value {
+    let entries = |kind: &str| -> Vec<&Value> {
+        files.iter().filter_map(|file| file[kind].as_array()).flatten().collect()
     };
-
-    let context = find_entry(file, "context", Some(context_name))?;
-    let cluster = find_entry(file, "cluster", non_empty_field(context, "cluster"))?;
-    let user = match non_empty_field(context, "user") {
-        // As in client-go, a context may name a user that does not exist.
-        Some(name) => find_entry(file, "user", Some(name)).unwrap_or(&Value::Null),
-        None => &Value::Null,
-    };
-    Ok((cluster, user))
+    let current =
+        files.iter().filter_map(|file| file["current-context"].as_str()).find(|name| !name.is_empty());
+    json!({
+        "current-context": current,
+        "contexts": entries("contexts"),
+        "clusters": entries("clusters"),
+        "users": entries("users"),
+    })
 }
 
-pub fn non_empty_field<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
-    object[field].as_str().filter(|text| !text.is_empty())
+/// The current context; `None` if the file names none.
+pub fn current_context(file: &Value) -> Result<Option<&Value>, ReadError> {
+    match file.str_field("current-context") {
+        "" => Ok(None),
+        name => find_entry(file, "context", Some(name)).map(Some).ok_or_else(|| ReadError::NoContext(name.to_owned())),
+    }
+}
+
+/// The `cluster` or the `user` of the current context, or the first one if the file has no current context.
+pub fn selected<'a>(file: &'a Value, kind: &str) -> Result<Option<&'a Value>, ReadError> {
+    Ok(find_entry(file, kind, current_context(file)?.map(|context| context.str_field(kind))))
 }
 
 /// The cluster, user or context of this name, or the first one.
-pub fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Result<&'a Value> {
+pub(crate) fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
     let mut entries = file[format!("{kind}s")].array_or_empty().iter();
-    let found = entries.find(|entry| name.is_none() || non_empty_field(entry, "name") == name);
-    match (found, name) {
-        (Some(entry), _) => Ok(&entry[kind]),
-        (None, Some(name)) => bail!("{kind} {name:?} not found"),
-        (None, None) => bail!("no {kind} found"),
-    }
+    let found = entries.find(|entry| name.is_none_or(|name| entry.str_field("name") == name));
+    Some(&found?[kind])
 }
 
-fn parse_server_url(cluster: &Value) -> Result<Uri> {
-    let server = non_empty_field(cluster, "server").context("the cluster has no server")?;
-    let url = match server.parse::<Uri>() {
-        Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => url,
-        _ => bail!("cluster.server must be an https:// or http:// URL"),
-    };
-
-    if url.authority().is_some_and(|authority| authority.as_str().contains('@')) {
-        bail!("cluster.server must not contain a password: set user.username and user.password");
-    }
-    Ok(url)
+/// kubectl writes unset fields as null or empty.
+pub(crate) fn non_empty_field<'a>(entry: &'a Value, field: &str) -> Option<&'a str> {
+    entry[field].as_str().filter(|text| !text.is_empty())
 }
 
-/// The decoded `FIELD-data`, or the file that `FIELD` names, relative to the kubeconfig.
-pub fn data_or_file(path: &Path, object: &Value, field: &str) -> Result<Vec<u8>> {
-    if let Some(data) = non_empty_field(object, &format!("{field}-data")) {
+/// An entry's decoded `FIELD-data`, or the contents of the file that its `FIELD` names; `None` if it has neither.
+pub fn data_or_file(entry: &Value, field: &'static str) -> Result<Option<Vec<u8>>, ReadError> {
+    if let Some(data) = non_empty_field(entry, &format!("{field}-data")) {
+        // Go's decoder skips the line breaks that `base64` prints.
         let data: String = data.split_whitespace().collect();
-        return STANDARD.decode(data).map_err(|_| anyhow!("{field}-data is not valid base64"));
+        return STANDARD.decode(data).map(Some).map_err(|_| ReadError::NotBase64(field));
     }
 
-    let Some(name) = non_empty_field(object, field) else { return Ok(Vec::new()) };
-    let file = path.with_file_name("").join(name);
-    offload::fs::read(&file).with_context(|| format!("{field}: cannot read {}", file.display()))
-}
-
-pub fn authorization_header(path: &Path, user: &Value) -> Result<Option<HeaderValue>> {
-    for field in ["token", "password"] {
-        if !user[field].is_null() && !user[field].is_string() {
-            bail!("user.{field} must be a string: put it in quotes");
-        }
-    }
-
-    let from_file = String::from_utf8_lossy(&data_or_file(path, user, "tokenFile")?).trim().to_owned();
-    let token = if from_file.is_empty() { non_empty_field(user, "token") } else { Some(from_file.as_str()) };
-    let header = match (token, non_empty_field(user, "username")) {
-        (Some(token), _) => format!("Bearer {}", token.trim()),
-        (None, Some(name)) => {
-            let password = non_empty_field(user, "password").unwrap_or_default();
-            format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
-        }
-        (None, None) => return Ok(None),
-    };
-
-    let mut header = HeaderValue::from_bytes(header.as_bytes())
-        .map_err(|_| anyhow!("the user's token is not a valid header value"))?;
-    header.set_sensitive(true);
-    Ok(Some(header))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn selection_and_errors() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("kubeconfig");
-        std::fs::write(directory.path().join("token"), "secret\n").expect("written");
-        let read = |text: &str| {
-            std::fs::write(&path, text).expect("written");
-            Kubeconfig::read(&path)
-                .map(|config| (config.url.to_string(), config.authorization))
-                .map_err(|error| format!("{error:#}"))
-        };
-        let two = "clusters: [{name: a, cluster: {server: 'http://a/x'}}, {name: b, cluster: {server: 'https://b/y'}}]\n\
-                   users: [{name: u, user: {tokenFile: token}}]\ncontexts: [{name: c, context: {cluster: b}}]\n";
-        assert_eq!(read(two), Ok(("http://a/x".to_owned(), Some(HeaderValue::from_static("Bearer secret")))));
-        assert_eq!(read(&format!("{two}current-context: c")), Ok(("https://b/y".to_owned(), None)));
-        for (text, message) in [
-            (format!("{two}current-context: d"), "context \"d\" not found"),
-            (two.replace("tokenFile: token", "exec: {command: a}"), "user.exec is not supported"),
-            (two.replace("tokenFile: token", "client-key: absent"), "client-key: cannot read"),
-            (two.replace("http://a/x", "a:80"), "must be an https://"),
-            (String::new(), "no cluster found"),
-        ] {
-            let error = read(&text).expect_err(message);
-            assert!(error.contains(message), "{error}");
-        }
-    }
+    let Some(path) = non_empty_field(entry, field) else { return Ok(None) };
+    offload::fs::read(path).map(Some).map_err(|error| ReadError::UnreadableField { field, path: path.into(), error })
 }

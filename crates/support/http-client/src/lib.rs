@@ -12,7 +12,7 @@ mod credentials;
 pub mod dial;
 mod error;
 pub mod exchange;
-mod kubeconfig;
+pub mod kubeconfig;
 mod proxy;
 mod proxy_url;
 pub mod redirect;

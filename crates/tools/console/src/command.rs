@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result};
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal;
 use clap::Args;
 use tokio_util::sync::CancellationToken;
-use why::KubeconfigFlags;
 
 use crate::cluster::{Cluster, Sampling, forward};
 use crate::contexts::{ContextSource, Contexts};

@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, bail, ensure};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use why::KubeconfigFlags;
 
 use crate::actions::Forecaster;
 use crate::cluster::{Cluster, Sampling};

@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
+use api_client::session::{KubeconfigFlags, Session};
 use anyhow::{Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::terminal;
@@ -14,7 +15,6 @@ use serde_json::{Value, json};
 use crate::explanation::Explanation;
 use crate::explanation::tree::{brief_note, print_list};
 use crate::general::certificate::{self, Notice};
-use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::last_day::Supplement;
 use crate::query::reach::explain_connection;
 use crate::query::{MAX_OTHER_BYTES_IN_COMMAND, ObjectQuery, explain_object, explain_problems_and_notes};

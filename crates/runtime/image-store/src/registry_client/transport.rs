@@ -56,7 +56,7 @@ impl<'a> Transport<'a> {
         loop {
             let mut response = self.send_with_retries(&request).await?;
             response.is_from_other_origin = redirects.has_left_origin();
-            if !redirects.follow(&mut request, response.status, &response.headers)? {
+            if !redirects.follow(&mut request, response.status, &response.headers).map_err(Error::Redirect)? {
                 return Ok(response);
             }
             response.discard().await;

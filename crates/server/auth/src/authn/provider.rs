@@ -260,35 +260,30 @@ impl Shared {
     }
 
     /// Follows redirects, but never to plain HTTP and never with the access token.
-    async fn get(&self, url: &str, mut access_token: &str) -> Result<Bytes> {
-        let mut url = url.to_owned();
-        for _ in 0..=MAX_REDIRECTS {
-            let shown = url.split('?').next().unwrap_or_default().to_owned();
-            let uri = match url.parse::<Uri>() {
-                Ok(uri) if uri.scheme_str() == Some("https") => uri,
-                _ => bail!("{shown:?} is not an https URL"),
-            };
-            let authority = uri.authority().map_or("", |authority| authority.as_str());
-            let origin = format!("https://{authority}");
-
-            let mut request = Request::get(uri).header(ACCEPT, "application/json, */*");
-            if !access_token.is_empty() {
-                request =
-                    request.header(AUTHORIZATION, format!("Bearer {}", std::mem::take(&mut access_token)));
-            }
-            let request = request.body(Bytes::new())?;
-            let response = self.client.send(request, MAX_DOCUMENT_BYTES, REQUEST_TIMEOUT).await;
-            let (head, body) = response?.into_parts();
-            if head.status.is_success() {
-                return Ok(body);
-            }
-
-            let target = match head.headers.get(LOCATION).map(HeaderValue::to_str) {
-                Some(Ok(target)) if head.status.is_redirection() => target,
-                _ => bail!("Get {shown:?}: {}", head.status),
-            };
-            url = if target.starts_with('/') { format!("{origin}{target}") } else { target.to_owned() };
+    async fn get(&self, url: &str, access_token: &str) -> Result<Bytes> {
+        let without_query = |url: &str| url.split('?').next().unwrap_or_default().to_owned();
+        let Ok(uri) = url.parse::<Uri>() else { bail!("{:?} is not an https URL", without_query(url)) };
+        let mut request = Request::get(uri).header(ACCEPT, "application/json, */*");
+        if !access_token.is_empty() {
+            request = request.header(AUTHORIZATION, format!("Bearer {access_token}"));
         }
-        bail!("stopped after {MAX_REDIRECTS} redirects")
+
+        let mut request = request.body(Bytes::new())?;
+        let mut redirects = Redirects::default();
+        loop {
+            let shown = without_query(&request.uri().to_string());
+            if request.uri().scheme_str() != Some("https") {
+                bail!("{shown:?} is not an https URL");
+            }
+
+            let response = self.client.send(request.clone(), MAX_DOCUMENT_BYTES, REQUEST_TIMEOUT).await?;
+            if response.status().is_success() {
+                return Ok(response.into_body());
+            }
+            if !redirects.follow(&mut request, response.status(), response.headers())? {
+                bail!("Get {shown:?}: {}", response.status());
+            }
+            request.headers_mut().remove(AUTHORIZATION);
+        }
     }
 }

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::{Result, ensure};
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use installer::image_push::{self, TargetFlags};
 use kubelet::images_command::{self, ImagesCommand, RuntimeFlags};
 use settings::config_file::data_dir;
-use why::KubeconfigFlags;
 
 /// Flags of `skiff images`.
 #[derive(Args)]

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::Result;
 use api_client::Context;
 use api_machinery::clock::Clock;
@@ -13,7 +14,6 @@ use notify::watchdog::{Api, Watchdog};
 use small_code::SpawnBoxedInSet;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use why::KubeconfigFlags;
 
 use crate::process::tasks::run_in_server;
 

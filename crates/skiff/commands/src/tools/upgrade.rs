@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::Result;
 use api_client::options::BaseContext;
 use api_machinery::terminal::escape;
@@ -13,7 +14,6 @@ use installer::cluster_upgrade::machine::LocalMachine;
 use installer::cluster_upgrade::server::UpgradeServer;
 use installer::service::ParseService;
 use tokio_util::sync::CancellationToken;
-use why::KubeconfigFlags;
 
 use crate::flags::ServerFlags;
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use api_client::session::KubeconfigFlags;
 use anyhow::Result;
 use apiserver::access::{AccessConfig, OwnNode};
 use clap::Args;
 use join::user_command::{Administrator, UserCommand};
-use why::KubeconfigFlags;
 
 use crate::flags::ServerFlags;
 

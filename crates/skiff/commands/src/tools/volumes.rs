@@ -1,5 +1,6 @@
 //! Wires `skiff volume` to a kubeconfig, and the volume controller and its sessions into the server and the agent.
 
+use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, ensure};
 use api_client::options::BaseContext;
 use clap::Args;
@@ -7,7 +8,6 @@ use tokio_util::sync::CancellationToken;
 use volume_data::ResticSources;
 use volume_data::command::VolumeCommand;
 use volume_data::controller::Config;
-use why::KubeconfigFlags;
 
 use crate::flags::{NodeFlags, ServerFlags};
 

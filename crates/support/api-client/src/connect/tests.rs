@@ -93,7 +93,9 @@ impl Fixture {
 
     fn tool_config(&self, cluster: &Value, user: &Value) -> Kubeconfig {
         let file = json!({"clusters": [{"cluster": cluster}], "users": [{"user": user}]});
-        Kubeconfig::for_tool(&file, &self.directory.path().join("kubeconfig"), &[]).expect("valid")
+        let path = self.directory.path().join("kubeconfig");
+        let file = http_client::kubeconfig::parse(file.to_string().as_bytes(), &path).expect("a kubeconfig");
+        Kubeconfig::for_tool(&file, &path, &[]).expect("valid")
     }
 
     fn cluster(&self) -> Value {

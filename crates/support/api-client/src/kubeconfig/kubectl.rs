@@ -11,15 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::{
-    Authorization, Credentials, Issuer, Kubeconfig, KubeconfigError, Verification, is_set, resolve_path,
+    Authorization, Credentials, Issuer, Kubeconfig, KubeconfigError, Verification, is_set,
     select_entries,
 };
-
-/// The parts of a user that only tools use.
-pub(super) struct ToolUser {
-    entry: Value,
-    kubectl_flags: Vec<String>,
-}
 
 /// A user's `auth-provider` named `oidc`, the only one that kubectl still has.
 #[derive(Clone, PartialEq)]
@@ -29,7 +23,7 @@ pub(crate) struct OidcProvider {
 }
 
 impl Kubeconfig {
-    /// Like [`Kubeconfig::parse`], for a decoded file, and with all that kubectl supports. With `kubectl_flags`, kubectl
+    /// Like [`Kubeconfig::parse`], for a file that has been read, and with all that kubectl supports. With `kubectl_flags`, kubectl
     /// selects the same user.
     pub fn for_tool(file: &Value, path: &Path, kubectl_flags: &[String]) -> Result<Self, KubeconfigError> {
         let (cluster, user) = select_entries(file, path)?;
@@ -70,17 +64,17 @@ impl Kubeconfig {
         }
 
         config.ignored.retain(|field| has_authority && *field == "insecure-skip-tls-verify");
-        config.tool_user = Some(ToolUser { entry: user.clone(), kubectl_flags: kubectl_flags.to_vec() });
+        config.kubectl_flags = Some(kubectl_flags.to_vec());
         Ok(config)
     }
 
-    pub(super) fn tool_credentials(&self, user: &ToolUser) -> Result<Credentials, KubeconfigError> {
+    pub(super) fn tool_credentials(&self, kubectl_flags: &[String]) -> Result<Credentials, KubeconfigError> {
         // kubectl never sends credentials in the clear: it reads the user only if `IsConfigTransportTLS`.
         if self.endpoint.verification == Verification::PlainHttp {
             return Ok(Credentials::default());
         }
 
-        let authorization = self.tool_authorization(user)?;
+        let authorization = self.tool_authorization(kubectl_flags)?;
         if !self.has_certificate() {
             return Ok(Credentials { certificate: None, authorization });
         }
@@ -97,13 +91,12 @@ impl Kubeconfig {
         Ok(Credentials { certificate, authorization })
     }
 
-    fn tool_authorization(&self, user: &ToolUser) -> Result<Authorization, KubeconfigError> {
+    fn tool_authorization(&self, kubectl_flags: &[String]) -> Result<Authorization, KubeconfigError> {
         // The file has the newer token, if it can be read.
-        if let Some(file) = &self.user.token_file {
-            let file = resolve_path(&self.path, file);
-            if offload::fs::metadata(&file).is_ok_and(|metadata| metadata.len() > 0) {
-                return Ok(Authorization::TokenFile(file));
-            }
+        if let Some(file) = &self.user.token_file
+            && offload::fs::metadata(file).is_ok_and(|metadata| metadata.len() > 0)
+        {
+            return Ok(Authorization::TokenFile(file.into()));
         }
 
         let authorization = self.authorization();
@@ -111,7 +104,7 @@ impl Kubeconfig {
             return Ok(authorization);
         }
 
-        let ToolUser { entry, kubectl_flags } = user;
+        let entry = &self.user_entry;
         if is_set(&entry["username"]) {
             let pair = format!("{}:{}", entry.str_field("username"), entry.str_field("password"));
             return Ok(Authorization::Basic(STANDARD.encode(pair)));
@@ -128,7 +121,7 @@ impl Kubeconfig {
         }
 
         let provider =
-            OidcProvider { config: provider["config"].clone(), kubectl_flags: kubectl_flags.clone() };
+            OidcProvider { config: provider["config"].clone(), kubectl_flags: kubectl_flags.to_vec() };
         Ok(Authorization::Issued(Issuer::Oidc(provider)))
     }
 }

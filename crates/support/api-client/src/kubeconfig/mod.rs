@@ -1,26 +1,20 @@
-//! Reads the cluster and the user of a kubeconfig's current context, or the first ones if it has no current context.
+//! What a kubeconfig means for an API client. `http_client::kubeconfig` reads the file, and kube's types decode its entries.
 //!
-//! The entries are decoded by kube. Its file reader is not used: it does not bound YAML aliases, rejects entries that
-//! kubectl accepts, and takes a proxy from the environment, which would reroute the API traffic of existing nodes.
-//!
-//! Webhooks have their own reader in `http_client`, with other rules. For a component, the server is always verified
-//! against the file's CA, a user has exactly one kind of credentials, `token` overrides `tokenFile`, `exec` plugins run, and
-//! unsupported fields only cause a warning. Tools follow the wider rules in `kubectl`.
+//! For a component, the server is always verified against the file's CA, a user has exactly one kind of credentials, `token` overrides
+//! `tokenFile`, `exec` plugins run, and unsupported fields only cause a warning. Tools follow the wider rules in `kubectl`, and find
+//! their file through `session`.
 
 mod kubectl;
 
 use std::path::{Path, PathBuf};
 
-use api_machinery::decode;
 use api_machinery::value_ext::ValueExt;
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use http_client::kubeconfig::{self as file, data_or_file, selected};
 use kube::config::{AuthInfo, Cluster, ExecAuthCluster, ExecConfig};
 use secrecy::ExposeSecret;
 use serde_json::Value;
 
 pub(crate) use self::kubectl::OidcProvider;
-use self::kubectl::ToolUser;
 
 /// Fields of a cluster or a user that have no effect in a component. Its client warns of them.
 const UNSUPPORTED: [&str; 8] = [
@@ -36,28 +30,15 @@ const UNSUPPORTED: [&str; 8] = [
 
 /// A kubeconfig is unreadable or invalid.
 #[derive(Debug, thiserror::Error)]
-pub enum KubeconfigError {
-    /// The kubeconfig, or a file that it names, cannot be read.
-    #[error("cannot read {path}: {error}")]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        error: std::io::Error,
-    },
-    /// The kubeconfig is invalid.
-    #[error("{path}: {problem}")]
-    Invalid {
-        /// The kubeconfig.
-        path: PathBuf,
-        /// What is wrong with it.
-        problem: String,
-    },
+#[error("{path}: {problem}")]
+pub struct KubeconfigError {
+    path: PathBuf,
+    problem: String,
 }
 
 impl KubeconfigError {
     pub(crate) fn new(path: &Path, problem: impl std::fmt::Display) -> Self {
-        Self::Invalid { path: path.to_owned(), problem: problem.to_string() }
+        Self { path: path.to_owned(), problem: problem.to_string() }
     }
 }
 
@@ -153,8 +134,10 @@ pub struct Kubeconfig {
     /// The unsupported fields that are set.
     pub(crate) ignored: Vec<&'static str>,
     user: AuthInfo,
-    /// `None` for a component.
-    tool_user: Option<ToolUser>,
+    /// As the file has it, with the fields that only tools use.
+    user_entry: Value,
+    /// The flags with which kubectl selects the same user; `None` for a component.
+    kubectl_flags: Option<Vec<String>>,
     path: PathBuf,
 }
 
@@ -168,15 +151,17 @@ impl std::fmt::Debug for Kubeconfig {
 impl Kubeconfig {
     /// Reads a kubeconfig, and the CA file that it may name.
     pub fn read(path: &Path) -> Result<Self, KubeconfigError> {
-        let bytes = read_file(path)?;
-        Self::parse(&decode::yaml::text(&bytes).map_err(|error| KubeconfigError::new(path, error))?, path)
+        Self::for_component(&file::read(path).map_err(|error| KubeconfigError::new(path, error))?, path)
     }
 
     /// Parses the text of the kubeconfig at `path`. File names in it are relative to that file's directory.
     pub fn parse(text: &str, path: &Path) -> Result<Self, KubeconfigError> {
-        let file =
-            decode::yaml(text.as_bytes(), None).map_err(|error| KubeconfigError::new(path, error))?.value;
-        let (cluster, user) = select_entries(&file, path)?;
+        let parsed = file::parse(text.as_bytes(), path).map_err(|error| KubeconfigError::new(path, error))?;
+        Self::for_component(&parsed, path)
+    }
+
+    fn for_component(file: &Value, path: &Path) -> Result<Self, KubeconfigError> {
+        let (cluster, user) = select_entries(file, path)?;
         let config = Self::from_entries(cluster, user, path)?;
         if config.endpoint.authority.is_empty() {
             return Err(KubeconfigError::new(path, "has no certificate-authority"));
@@ -190,21 +175,20 @@ impl Kubeconfig {
         let ignored =
             UNSUPPORTED.into_iter().filter(|field| is_set(&cluster[field]) || is_set(&user[field])).collect();
 
+        let authority = data_or_file(cluster, "certificate-authority").map_err(|error| invalid(error.to_string()))?;
+        let has_authority = authority.is_some();
+        let authority = authority.unwrap_or_default();
+        // An empty file must not widen the trust to the system's CAs.
+        if has_authority && authority.is_empty() {
+            return Err(invalid("invalid certificate-authority: no PEM certificate found".to_owned()));
+        }
+
+        let user_entry = user.clone();
         let mut user: AuthInfo =
             decode_entry(user).map_err(|error| invalid(format!("invalid user: {error}")))?;
         let extensions = &cluster["extensions"];
         let cluster: Cluster =
             decode_entry(cluster).map_err(|error| invalid(format!("invalid cluster: {error}")))?;
-
-        let data = cluster.certificate_authority_data.as_deref();
-        let file = cluster.certificate_authority.as_deref();
-        let has_authority = data.or(file).is_some();
-        let authority =
-            if has_authority { data_or_file(path, data, file, "certificate-authority")? } else { Vec::new() };
-        // An empty file must not widen the trust to the system's CAs.
-        if has_authority && authority.is_empty() {
-            return Err(invalid("invalid certificate-authority: no PEM certificate found".to_owned()));
-        }
 
         let endpoint = Endpoint {
             server: cluster.server.ok_or_else(|| invalid("the cluster has no server".to_owned()))?,
@@ -215,13 +199,6 @@ impl Kubeconfig {
         };
 
         if let Some(exec) = &mut user.exec {
-            // As in client-go, a bare command is looked up in PATH.
-            if let Some(command) = &mut exec.command
-                && command.contains('/')
-            {
-                *command = resolve_path(path, command).to_string_lossy().into_owned();
-            }
-
             let mut extensions = extensions.array_or_empty().iter();
             let config =
                 extensions.find(|extension| extension["name"] == "client.authentication.k8s.io/exec");
@@ -235,7 +212,7 @@ impl Kubeconfig {
             });
         }
 
-        Ok(Self { endpoint, ignored, user, tool_user: None, path: path.to_owned() })
+        Ok(Self { endpoint, ignored, user, user_entry, kubectl_flags: None, path: path.to_owned() })
     }
 
     /// The user's bearer token.
@@ -245,13 +222,12 @@ impl Kubeconfig {
 
     /// The user's certificate and key, in PEM.
     pub fn certificate(&self) -> Result<(Vec<u8>, Vec<u8>), KubeconfigError> {
-        let Self { user, path, .. } = self;
-        let certificate = user.client_certificate_data.as_deref();
-        let key = user.client_key_data.as_ref().map(ExposeSecret::expose_secret);
-        Ok((
-            data_or_file(path, certificate, user.client_certificate.as_deref(), "client-certificate")?,
-            data_or_file(path, key, user.client_key.as_deref(), "client-key")?,
-        ))
+        let read = |field| match data_or_file(&self.user_entry, field) {
+            Ok(Some(pem)) => Ok(pem),
+            Ok(None) => Err(KubeconfigError::new(&self.path, format!("has no {field}"))),
+            Err(error) => Err(KubeconfigError::new(&self.path, error)),
+        };
+        Ok((read("client-certificate")?, read("client-key")?))
     }
 
     fn has_certificate(&self) -> bool {
@@ -259,8 +235,8 @@ impl Kubeconfig {
     }
 
     pub(crate) fn credentials(&self) -> Result<Credentials, KubeconfigError> {
-        if let Some(user) = &self.tool_user {
-            return self.tool_credentials(user);
+        if let Some(flags) = &self.kubectl_flags {
+            return self.tool_credentials(flags);
         }
 
         let authorization = self.authorization();
@@ -272,7 +248,7 @@ impl Kubeconfig {
     fn authorization(&self) -> Authorization {
         match (self.token(), &self.user.token_file, &self.user.exec) {
             (Some(token), ..) => Authorization::Token(token.to_owned()),
-            (_, Some(file), _) => Authorization::TokenFile(resolve_path(&self.path, file)),
+            (_, Some(file), _) => Authorization::TokenFile(file.into()),
             (.., Some(exec)) if !self.has_certificate() => {
                 Authorization::Issued(Issuer::Exec(Exec(Box::new(exec.clone()))))
             }
@@ -283,24 +259,9 @@ impl Kubeconfig {
 
 /// The cluster and the user of the current context.
 fn select_entries<'a>(file: &'a Value, path: &Path) -> Result<(&'a Value, &'a Value), KubeconfigError> {
-    let context = match file["current-context"].str_or_empty() {
-        "" => None,
-        name => {
-            let not_found = || KubeconfigError::new(path, format!("current context {name:?} not found"));
-            Some(find_entry(file, "context", Some(name)).ok_or_else(not_found)?)
-        }
-    };
-
-    let select = |kind| find_entry(file, kind, context.map(|context| context[kind].str_or_empty()));
-    let cluster = select("cluster").ok_or_else(|| KubeconfigError::new(path, "no cluster found"))?;
-    Ok((cluster, select("user").unwrap_or(&Value::Null)))
-}
-
-/// The cluster, user or context of this name, or the first one.
-fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
-    let mut entries = file[format!("{kind}s")].as_array()?.iter();
-    let found = entries.find(|entry| name.is_none_or(|name| entry["name"].str_or_empty() == name));
-    Some(&found?[kind])
+    let select = |kind| selected(file, kind).map_err(|error| KubeconfigError::new(path, error));
+    let cluster = select("cluster")?.ok_or_else(|| KubeconfigError::new(path, "no cluster found"))?;
+    Ok((cluster, select("user")?.unwrap_or(&Value::Null)))
 }
 
 /// kubectl writes unset fields as null, empty or false.
@@ -325,31 +286,6 @@ fn decode_entry<T: serde::de::DeserializeOwned>(entry: &Value) -> serde_json::Re
         }
     }
     serde_json::from_value(fields.into())
-}
-
-fn resolve_path(kubeconfig: &Path, file: &str) -> PathBuf {
-    kubeconfig.parent().unwrap_or(Path::new("")).join(file)
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, KubeconfigError> {
-    offload::fs::read(path).map_err(|error| KubeconfigError::Unreadable { path: path.to_owned(), error })
-}
-
-/// The value of `FIELD-data`, or the contents of the file that `FIELD` names.
-fn data_or_file(
-    path: &Path,
-    data: Option<&str>,
-    file: Option<&str>,
-    field: &str,
-) -> Result<Vec<u8>, KubeconfigError> {
-    match (data, file) {
-        // Go's decoder skips the line breaks that `base64` prints.
-        (Some(data), _) => STANDARD
-            .decode(data.trim().replace(['\r', '\n'], ""))
-            .map_err(|error| KubeconfigError::new(path, format!("{field}: {error}"))),
-        (None, Some(file)) => read_file(&resolve_path(path, file)),
-        (None, None) => Err(KubeconfigError::new(path, format!("has no {field}"))),
-    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub mod watches;
 use std::sync::Arc;
 use std::time::Duration;
 
+use api_client::session::Session;
 use api_machinery::clock::Clock;
 use api_machinery::shell::ShellCommand;
 use http::Method;
@@ -28,7 +29,6 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use why::Session;
 
 use self::activity::Activity;
 use self::background::Background;

@@ -58,7 +58,7 @@ fn start_cluster_with(
         "users": [{"name": "mock", "user": {"token": "mock"}}],
         "clusters": [{"name": "mock", "cluster": {"server": "https://mock.invalid", "certificate-authority-data": authority}}],
     });
-    let session = why::Session {
+    let session = api_client::session::Session {
         client: kube::Client::new(api_server, "default"),
         namespace: "default".to_owned(),
         address: "mock".to_owned(),

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use api_client::session::KubeconfigFlags;
 use api_machinery::duration::parse_setting;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use why::KubeconfigFlags;
 
 use crate::finding::Choice;
 use crate::gitops::Deployer;

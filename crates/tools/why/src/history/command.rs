@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use api_client::session::{KubeconfigFlags, Session};
 use anyhow::{Result, bail};
 use api_machinery::{names, terminal};
 use clap::{Args, ValueEnum};
@@ -11,7 +12,6 @@ use super::target::{Target, Version};
 use super::timeline::{self, Row};
 use super::{contents, forget, revert, text};
 use crate::explanation::diff;
-use crate::kubeconfig::{KubeconfigFlags, Session};
 use crate::last_day::{self, Detail, LastDay};
 use crate::query::ObjectQuery;
 use crate::snapshot::metering::{MAX_COMMAND_BYTES, metered};

@@ -1,5 +1,7 @@
 //! The client of a webhook that a kubeconfig describes, as for audit, authentication and authorization.
 
+mod config;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +13,12 @@ use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, Response};
 use rustls::ClientConfig;
 
+use self::config::Kubeconfig;
 use crate::client::Client;
 use crate::connector::ClientOptions;
 use crate::credentials::{RELOAD_INTERVAL, parse_certificate};
 use crate::dial::is_https;
 use crate::error::{CallError, status_message};
-use crate::kubeconfig::Kubeconfig;
 use crate::proxy::Proxies;
 use crate::reloaded::Reloaded;
 use crate::retry::Repeatable;
@@ -107,7 +109,7 @@ impl Loaded {
         let tls = if is_https(&config.url) { Some(Arc::new(client_config(&config)?)) } else { None };
         let proxies = match &config.proxy {
             Some(url) => {
-                Proxies::from_url(url).context("cluster.proxy-url must be an http, https or socks5 URL")?
+                Proxies::from_url(url).ok().context("cluster.proxy-url must be an http, https or socks5 URL")?
             }
             None => Proxies::from_env(),
         };

@@ -2,28 +2,20 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use http_client::kubeconfig;
 use anyhow::{Context as _, Result, bail, ensure};
-use api_client::kubeconfig::Kubeconfig;
 use api_machinery::value_ext::ValueExt;
-use api_machinery::{decode, names};
+use api_machinery::names;
 use clap::Args;
 use offload::PathExt;
 use serde_json::{Value, json};
 
-const MAX_FILE_BYTES: u64 = 16 << 20;
-const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// The fields that name files, which are relative to their own kubeconfig.
-const FILE_FIELDS: [&str; 5] = [
-    "/cluster/certificate-authority",
-    "/user/client-certificate",
-    "/user/client-key",
-    "/user/tokenFile",
-    "/user/exec/command",
-];
+use crate::kubeconfig::{Kubeconfig, KubeconfigError};
 
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// kubectl's flags that select a cluster.
 #[derive(Args, Clone, Debug, Default)]
 pub struct KubeconfigFlags {
@@ -88,7 +80,7 @@ impl KubeconfigFlags {
         let local = || Ok(data_dir()?.join("server/cred/admin.kubeconfig"));
         let Selection { config, namespace: of_context, context, contexts, cluster_flags } =
             self.load(|name| std::env::var_os(name), local)?;
-        let client = api_client::connect::from_parsed(&config)?;
+        let client = crate::connect::from_parsed(&config)?;
 
         let given = namespace.filter(|namespace| !namespace.is_empty());
         let namespace = given.or(of_context).unwrap_or_else(|| "default".to_owned());
@@ -130,7 +122,8 @@ impl KubeconfigFlags {
             config["current-context"] = context.as_str().into();
         }
 
-        let namespace = namespace_of_current_context(&config).map(str::to_owned);
+        let current = kubeconfig::current_context(&config).map_err(|error| KubeconfigError::new(&source, error))?;
+        let namespace = current.map(|context| context.str_field("namespace")).filter(|name| !name.is_empty()).map(str::to_owned);
         let is_in_pod = source == Path::new(SERVICE_ACCOUNT);
         let context = if is_in_pod { String::new() } else { config.str_field("current-context").to_owned() };
 
@@ -150,12 +143,6 @@ impl KubeconfigFlags {
             cluster_flags,
         })
     }
-}
-
-fn namespace_of_current_context(config: &Value) -> Option<&str> {
-    let mut contexts = config["contexts"].array_or_empty().iter();
-    let current = contexts.find(|context| context["name"] == config["current-context"])?;
-    current["context"]["namespace"].as_str().filter(|namespace| !namespace.is_empty())
 }
 
 /// `~/.kube/config`, a pod's service account, or the local server's kubeconfig.
@@ -187,7 +174,7 @@ fn in_cluster(variable: impl Fn(&str) -> Option<OsString>) -> Option<Value> {
     let host = if host.contains(':') { format!("[{host}]") } else { host };
 
     let file = |name: &str| format!("{SERVICE_ACCOUNT}/{name}");
-    let namespace = text("POD_NAMESPACE").or_else(|| std::fs::read_to_string(file("namespace")).ok());
+    let namespace = text("POD_NAMESPACE").or_else(|| offload::fs::read_to_string(file("namespace")).ok());
     if !Path::new(&file("token")).is_regular_file() {
         return None;
     }
@@ -207,7 +194,7 @@ fn has_cluster(config: &Value) -> bool {
     !config["clusters"][0].is_null()
 }
 
-/// Skips missing files. The first file to set the current context wins, and so does the first entry of a name.
+/// Skips missing files.
 fn merge(paths: impl IntoIterator<Item = PathBuf>) -> Result<Value> {
     let mut files = Vec::new();
     for path in paths {
@@ -215,55 +202,11 @@ fn merge(paths: impl IntoIterator<Item = PathBuf>) -> Result<Value> {
             files.push(read(&path)?);
         }
     }
-
-    let entries = |kind: &str| -> Vec<&Value> {
-        files.iter().filter_map(|file| file[kind].as_array()).flatten().collect()
-    };
-    let current =
-        files.iter().filter_map(|file| file["current-context"].as_str()).find(|name| !name.is_empty());
-    Ok(json!({
-        "current-context": current,
-        "contexts": entries("contexts"),
-        "clusters": entries("clusters"),
-        "users": entries("users"),
-    }))
+    Ok(kubeconfig::merge(&files))
 }
 
-/// Reads one kubeconfig, and makes the file names in it absolute.
-fn read(path: &Path) -> Result<Value> {
-    let mut bytes = Vec::new();
-    let opened =
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    let size = opened.with_context(|| format!("cannot read {}", path.display()))?;
-    ensure!(size as u64 <= MAX_FILE_BYTES, "{} is larger than 16 MiB", path.display());
-    if bytes.trim_ascii().is_empty() {
-        return Ok(Value::Null);
-    }
-
-    let decoded = decode::yaml::text(&bytes).and_then(|text| decode::yaml(text.as_bytes(), None));
-    let mut config = match decoded {
-        Ok(decoded) if decoded.value.is_object() || decoded.value.is_null() => decoded.value,
-        Ok(_) => bail!("{} is not a kubeconfig", path.display()),
-        Err(error) => bail!("{}: {error}", path.display()),
-    };
-
-    let absolute = std::path::absolute(path).with_context(|| format!("cannot find {}", path.display()))?;
-    resolve_file_fields(&mut config, absolute.parent().unwrap_or(&absolute));
-    Ok(config)
-}
-
-fn resolve_file_fields(config: &mut Value, directory: &Path) {
-    for kind in ["clusters", "users"] {
-        for entry in config.get_mut(kind).and_then(Value::as_array_mut).into_iter().flatten() {
-            for field in FILE_FIELDS {
-                let Some(Value::String(name)) = entry.pointer_mut(field) else { continue };
-                // A bare command is looked up in PATH.
-                if !name.is_empty() && (name.contains('/') || !field.ends_with("command")) {
-                    *name = directory.join(&*name).to_string_lossy().into_owned();
-                }
-            }
-        }
-    }
+fn read(path: &Path) -> Result<Value, KubeconfigError> {
+    kubeconfig::read(path).map_err(|error| KubeconfigError::new(path, error))
 }
 
 #[cfg(test)]

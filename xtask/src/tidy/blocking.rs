@@ -25,8 +25,7 @@ const EXEMPT: &[&str] = &[
     "support/file-tree",
     "support/host/src/files/disk_usage.rs",
     "support/host/src/files/fs_group.rs",
-    "support/host/src/project_quota",
-    "support/host/src/mount/project_quota/mod.rs",
+    "support/host/src/mount/project_quota",
     "support/host/src/files/remove.rs",
 ];
 

@@ -1,29 +1,23 @@
-//! Rejects import cycles between a crate's top-level modules.
+//! Rejects import cycles between sibling modules, at every depth.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use anyhow::Result;
-
-use super::imports::{self, Graph};
+use super::imports::Graph;
 
 /// One finding for each group of modules that import each other, with the imports inside the group.
-pub fn check(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
-    let read = |file: &Path| std::fs::read_to_string(repository.join(file)).ok();
+pub fn check(root: &Path, graph: &Graph) -> Vec<String> {
     let mut findings = Vec::new();
-    for root in files.iter().filter(|file| file.ends_with("src/lib.rs") || file.ends_with("src/main.rs")) {
-        let graph = imports::graph(root, &read)?;
-        for cycle in cycles(&graph) {
-            let mut finding = format!("{}: import cycle between {} modules", root.display(), cycle.len());
-            for from in &cycle {
-                for (to, place) in graph[*from].iter().filter(|(to, _)| cycle.contains(to.as_str())) {
-                    finding += &format!("\n  {from} -> {to} ({place})");
-                }
+    for cycle in cycles(graph) {
+        let mut finding = format!("{}: import cycle between {} modules", root.display(), cycle.len());
+        for from in &cycle {
+            for (to, place) in graph[*from].iter().filter(|(to, _)| cycle.contains(to.as_str())) {
+                finding += &format!("\n  {from} -> {to} ({place})");
             }
-            findings.push(finding);
         }
+        findings.push(finding);
     }
-    Ok(findings)
+    findings
 }
 
 /// The strongly connected components with more than one module.
@@ -49,6 +43,7 @@ fn reachable<'a>(graph: &'a Graph, from: &str) -> BTreeSet<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tidy::imports;
 
     /// The cycles of a crate with the modules `a`, which imports `b`, and `b`.
     fn found(root: &str, b: &str) -> Vec<String> {
@@ -88,5 +83,14 @@ mod tests {
         for b in ["#[cfg(test)] mod inner;", "mod a {} mod c { use super::a; }", "use other::a::A;"] {
             assert!(found("", b).is_empty(), "{b}");
         }
+    }
+
+    #[test]
+    fn siblings_below_the_top_level_close_a_cycle_too() {
+        let intent = "mod intent { use super::revert::FIELDS; }";
+        for revert in ["use super::intent;", "use crate::b::intent::find;", "mod inner { fn f() { super::super::intent::f() } }"] {
+            assert_eq!(found("", &format!("{intent} mod revert {{ {revert} }}")), ["b::intent b::revert"], "{revert}");
+        }
+        assert!(found("", &format!("{intent} struct Shared; mod revert {{ use super::Shared; }}")).is_empty());
     }
 }

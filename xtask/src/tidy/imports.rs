@@ -1,6 +1,6 @@
-//! The import graph between a crate's top-level modules, read from its source. Test code is left out.
+//! The import graph between the modules of a crate that have the same parent, read from its source. Test code is left out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
@@ -11,7 +11,7 @@ use syn::{Attribute, Item, UseTree};
 /// The node for the items that `lib.rs` or `main.rs` defines itself.
 pub const ROOT: &str = "crate";
 
-/// For each module, the modules that it imports, each with the first place that does so.
+/// For each module, the siblings that it imports, each with the first place that does so. A nested module is `parent::child`.
 pub type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 /// Reads a file, or returns `None` if there is none.
@@ -21,7 +21,7 @@ pub type Reader<'a> = &'a dyn Fn(&Path) -> Option<String>;
 pub fn graph(root: &Path, read: Reader<'_>) -> Result<Graph> {
     let mut collector = Collector { read, module: Vec::new(), file: root.into(), found: Found::default() };
     collector.visit_source(root.into())?;
-    let Found { names, references, error } = collector.found;
+    let Found { names, references, modules, nested_references, error } = collector.found;
     if let Some(error) = error {
         return Err(error);
     }
@@ -36,6 +36,12 @@ pub fn graph(root: &Path, read: Reader<'_>) -> Result<Graph> {
             graph.entry(from).or_default().entry(to.to_owned()).or_insert(place);
         }
     }
+
+    for (from, to, place) in nested_references {
+        if modules.contains(&to) {
+            graph.entry(from).or_default().entry(to).or_insert(place);
+        }
+    }
     Ok(graph)
 }
 
@@ -45,6 +51,9 @@ struct Found {
     names: BTreeMap<String, String>,
     /// Importing top-level module, name in the crate root, and file and line.
     references: Vec<(String, String, String)>,
+    modules: BTreeSet<String>,
+    /// Importing module, the name in its parent, and file and line.
+    nested_references: Vec<(String, String, String)>,
     error: Option<anyhow::Error>,
 }
 
@@ -74,9 +83,26 @@ impl Collector<'_> {
         if (self.read)(&nested).is_some() { nested } else { path.with_extension("rs") }
     }
 
-    /// Records a path if it starts in the crate root.
+    /// Records a path that leaves the current module below the top level.
+    fn nested_reference(&mut self, path: &[String], supers: usize, line: usize) {
+        let target = match self.module.len().checked_sub(supers) {
+            _ if path.first().is_some_and(|first| first == "crate") => path[1..].to_vec(),
+            Some(kept) if supers > 0 => [&self.module[..kept], &path[supers..]].concat(),
+            _ => return,
+        };
+
+        let common = self.module.iter().zip(&target).take_while(|(own, other)| own == other).count();
+        if common > 0 && common < self.module.len().min(target.len()) {
+            let [from, to] = [&self.module, &target].map(|module| module[..=common].join("::"));
+            self.found.nested_references.push((from, to, format!("{}:{line}", self.file.display())));
+        }
+    }
+
+    /// Records a path if it starts in the crate root or in an enclosing module.
     fn reference(&mut self, path: &[String], line: usize) {
         let supers = path.iter().take_while(|segment| *segment == "super").count();
+        self.nested_reference(path, supers, line);
+
         let name = match path.first().map(String::as_str) {
             Some("crate") => path.get(1),
             Some("self") if self.module.is_empty() => path.get(1),
@@ -182,6 +208,7 @@ impl<'ast> Visit<'ast> for Collector<'_> {
             self.found.names.insert(name.clone(), name.clone());
         }
         self.module.push(name);
+        self.found.modules.insert(self.module.join("::"));
         if module.content.is_some() {
             visit::visit_item_mod(self, module);
         } else if let Err(error) = self.visit_source(self.module_file()) {

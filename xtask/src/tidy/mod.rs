@@ -1,5 +1,5 @@
-//! Checks of the code's structure: dependencies between crates, import cycles inside them, unified library features,
-//! module documentation, limits on decompression, blocking calls, what `cargo install` needs, and file and function lengths.
+//! Checks of the code's structure: dependencies between crates, the order of their parts, import cycles, unified library
+//! features, module documentation, limits on decompression, blocking calls, what `cargo install` needs, and file and function lengths.
 //! Formatting and lints are left to rustfmt and clippy.
 
 mod blocking;
@@ -9,6 +9,7 @@ mod dependencies;
 mod features;
 mod imports;
 mod lengths;
+mod parts;
 mod plain_build;
 
 use std::fs;
@@ -24,7 +25,8 @@ pub fn run(repository: &Path) -> Result<()> {
     let names: Vec<String> =
         packages.iter().filter_map(|package| Some(package["name"].as_str()?.to_owned())).collect();
     findings.extend(features::check(repository, &names)?);
-    findings.extend(cycles::check(repository, &files)?);
+    findings.extend(check_imports(repository, &files)?);
+    findings.extend(parts::check_directories(&files));
     findings.extend(undocumented(repository, &files)?);
     findings.extend(unescaped_clients(repository, &files)?);
     findings.extend(decompression::check(repository, &files)?);
@@ -41,11 +43,23 @@ pub fn run(repository: &Path) -> Result<()> {
     bail!("tidy: {} findings", findings.len())
 }
 
+/// The import cycles of each crate, and the imports that break the order of its parts.
+fn check_imports(repository: &Path, files: &[PathBuf]) -> Result<Vec<String>> {
+    let read = |file: &Path| fs::read_to_string(repository.join(file)).ok();
+    let mut findings = Vec::new();
+    for root in files.iter().filter(|file| file.ends_with("src/lib.rs") || file.ends_with("src/main.rs")) {
+        let graph = imports::graph(root, &read)?;
+        findings.extend(cycles::check(root, &graph));
+        findings.extend(parts::check_order(root, &graph));
+    }
+    Ok(findings)
+}
+
 /// Prints only the import cycles, of one crate or of all.
 pub fn print_cycles(repository: &Path, only: Option<&str>) -> Result<()> {
     let mut files = sources(repository)?;
     files.retain(|file| only.is_none_or(|name| file.iter().take(3).any(|part| part == name)));
-    let findings = cycles::check(repository, &files)?;
+    let findings = check_imports(repository, &files)?;
     findings.iter().for_each(|finding| println!("{finding}"));
     ensure!(findings.is_empty(), "{} import cycles", findings.len());
     Ok(())

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use api_machinery::clock::rfc3339;
-use api_machinery::terminal::escape;
 use data_dir::inspection::Inspection;
 use data_dir::kinds::Role;
 use host::files::damage::FileError;

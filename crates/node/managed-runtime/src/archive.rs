@@ -70,7 +70,7 @@ impl Image {
         let manifest = manifest.to_string().into_bytes();
 
         let mut index_entry = oci_descriptor("application/vnd.oci.image.manifest.v1+json", &manifest);
-        let tag = ImageName::split(self.name).tag.unwrap_or("latest");
+        let tag = ImageName::split(&self.name).tag.unwrap_or("latest");
         index_entry["annotations"] = json!({
             "io.containerd.image.name": self.name,
             "org.opencontainers.image.ref.name": tag,

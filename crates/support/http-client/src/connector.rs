@@ -260,7 +260,7 @@ impl Service<Uri> for Connector {
 #[derive(Clone, Default)]
 pub(crate) struct HasResponded(pub(crate) Arc<AtomicBool>);
 
-pub(crate) struct PooledStream {
+pub struct PooledStream {
     stream: TokioIo<Stream>,
     is_forwarded: bool,
     is_http2: bool,

@@ -9,7 +9,6 @@ use http_client::redirect::{Redirects, origin_of};
 use anyhow::Context as _;
 use api_machinery::untrusted_json;
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, LOCATION};
 use http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use http_client::exchange::Body;

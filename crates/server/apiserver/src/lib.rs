@@ -1,17 +1,9 @@
 //! The API server: one request path for every resource, and the only user of the store. It names no kind where the catalog
 //! can describe it.
 //!
-//! The modules form layers. Imports point from later layers to earlier ones, and a stage receives only the parts that it uses.
-//!
-//! 1. Shared types and formats: `types`, `body`, `references`, `endpoint`, `discovery`, `lifecycle`, `metrics`, `error`, `history`,
-//!    `server_leases`, `telemetry`, `webhook_stand_in`, the byte budgets in `memory`, and the crates `api-protobuf`, `streaming` and `pki`.
-//! 2. Storage: `storage_keys`, `storage`, `crd`, `catalog`, the watch cache in `watch`; then the parsed request in `call`, `decode`,
-//!    `foreign`, and `loopback`.
-//! 3. Authentication, authorization and admission: `tokens`, `authz`, `authn`, `tls`, `limits`, `turns`, `reviews` and the plugins in
-//!    `admission`, combined in `gate`; `exchange`, `egress`, `conversion`, `webhooks`, `dns_egress`, `admission_chain`.
-//! 4. The registry: `access`, `allocation`, `registry`.
-//! 5. The request pipeline: `response`, `proxy`, `kubelets`, `computed`, `last_day`, `aggregation`, `non_resource`, called in order by `request`.
-//! 6. Assembly: `config`, `bootstrap`, `controllers`, `server`, `handshakes`, `serve`, `options`. Only this layer knows [`ApiServer`].
+//! Each part says what it owns and what it must not know. It imports only from those before it: `types`, `auth`, `limits`, `storage`,
+//! `call`, `egress`, `conversion`, `admission`, `registry`, `response`, `proxy`, `request`, `server`, `options`. A stage receives only what it
+//! uses, and only `server` knows [`ApiServer`].
 
 mod admission;
 mod auth;
@@ -28,31 +20,22 @@ mod server;
 mod storage;
 pub mod types;
 
-pub use admission::PLUGINS as ADMISSION_PLUGINS;
 pub use admission::gate;
+pub use admission::plugins::PLUGINS as ADMISSION_PLUGINS;
 pub use auth::authn::front_proxy::RequestHeader;
 pub use auth::authn::{ClientCertificate, PeerCertificate};
 pub use auth::authz::rules::lost_permissions;
-pub use auth::guesses;
-pub use auth::tls;
-pub use auth::tokens;
+pub use auth::{guesses, tls, tokens};
 pub use call::foreign::Foreign;
 pub use http_client::exchange;
 pub use proxy::aggregation::ProxyClient;
 pub use registry::access;
-pub use request::cluster_upgrade;
 pub use request::computed::{Computed, Explain};
-pub use request::dump;
-pub use request::join;
-pub use server::bootstrap;
-pub use server::config;
+pub use request::{cluster_upgrade, dump, join};
 pub use server::config::Config;
-pub use server::serve;
 pub use server::{ApiServer, Dependencies};
-pub use storage::catalog;
-pub use storage::keys as storage_keys;
-pub use storage::loopback;
-pub use storage::watch;
+pub use server::{bootstrap, config, serve};
+pub use storage::{catalog, keys as storage_keys, loopback, watch};
 pub use types::error::StartError;
 
 /// Decodes the JSON of a static pod as this server decodes a request. An error names the field.

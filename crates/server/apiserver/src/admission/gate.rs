@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use pod_rules::quota::LimitedResource;
 use serde_json::{Value, json};
 
-pub use crate::admission::settings::AdmissionSettings;
-use crate::admission::{Admission, certificates};
+pub use crate::admission::plugins::settings::AdmissionSettings;
+use crate::admission::plugins::{Admission, certificates};
 pub use crate::auth::authn::Methods;
 use crate::auth::authn::legacy_token::UsedSecrets;
 use crate::auth::authn::{AUTHENTICATED, Authenticator, account_user};

@@ -6,8 +6,8 @@ use std::borrow::Cow;
 use std::num::{IntErrorKind, ParseIntError};
 use std::sync::LazyLock;
 
-use api_machinery::query::undecoded_pairs;
 use api_machinery::field::{Errors, Path, is_printable};
+use api_machinery::query::undecoded_pairs;
 use api_machinery::status::{ApiError, Reason};
 use api_machinery::structural::FieldValidation;
 use percent_encoding::percent_decode_str;

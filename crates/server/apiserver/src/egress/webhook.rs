@@ -4,7 +4,6 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_client::redirect::{self, origin_of};
 use api_machinery::decode;
 use api_machinery::field::go_quote;
 use api_machinery::value_ext::ValueExt;
@@ -15,6 +14,7 @@ use http::header::{ACCEPT, CONTENT_ENCODING, CONTENT_TYPE, USER_AGENT};
 use http::{Request, Response, Uri};
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use http_client::redirect::{self, origin_of};
 use http_client::retry::{Failure, Repeatable};
 use http_client::{Client, Credentials, status_message};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -361,7 +361,8 @@ mod tests {
     #[test]
     fn redirects_stay_on_the_same_server() {
         let follow = |location: &str| {
-            let response = Response::builder().status(307).header(http::header::LOCATION, location).body(full(""));
+            let response =
+                Response::builder().status(307).header(http::header::LOCATION, location).body(full(""));
             redirect_target(&Uri::from_static("https://a.test:443/old"), &response.expect("a response"))
         };
         for location in ["/new?b", "https://a.test/new?b"] {

@@ -12,7 +12,7 @@ use transport::tls::TlsOptions;
 
 use crate::ADMISSION_PLUGINS;
 use crate::admission::gate::Methods;
-use crate::admission::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
+use crate::admission::plugins::settings::{AdmissionSettings, OPTIONAL_PLUGINS};
 use crate::auth::tokens::{TokenOptions, Tokens};
 use crate::limits::Limits;
 use crate::server::config::Serving;

@@ -15,7 +15,7 @@ use http_body_util::BodyExt;
 use serde_json::Value;
 
 use super::kubelet::{KubeletAddress, KubeletClient};
-use crate::admission::authority;
+use crate::admission::plugins::authority;
 use crate::auth::authz;
 use crate::call::ResourceCall;
 use crate::registry::{Registry, Reply, last_known};

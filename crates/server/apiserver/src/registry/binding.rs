@@ -18,7 +18,7 @@ use super::create::complete_subresource_body;
 use super::owner_references::{self, Stage};
 use super::reply::Reply;
 use super::states::StateReader;
-use crate::admission::topology_labels;
+use crate::admission::plugins::topology_labels;
 use crate::call::decode::{self, Body};
 use crate::call::query::WriteOptions;
 use crate::call::{AdmissionAttributes, ResourceCall};

@@ -16,7 +16,7 @@ use serde_json::Value;
 use small_code::CollectBTree;
 
 use super::context::Registry;
-use crate::admission::devices;
+use crate::admission::plugins::devices;
 use crate::call::{AdmissionAttributes, Lens, ResourceCall};
 use crate::registry::allocation;
 use crate::storage::keys;

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use store::Revision;
 use tokio::time::Instant;
 
-use crate::admission::pod_security::find_workloads_above_baseline;
+use crate::admission::plugins::pod_security::find_workloads_above_baseline;
 use crate::auth::authn::ClientCertificate;
 use crate::auth::authz;
 use crate::call::decode;

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use api_machinery::yaml_writer;
 use api_machinery::negotiate::Media;
 use api_machinery::status::ApiError;
 use api_machinery::table::RowBuffer;
+use api_machinery::yaml_writer;
 use bytes::{Bytes, BytesMut};
 use serde_json::Value;
 

@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use api_machinery::yaml_writer;
 use api_machinery::negotiate::{Media, PROTOBUF};
 use api_machinery::status::ApiError;
+use api_machinery::yaml_writer;
 use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER, WARNING};
 use http::{Response, StatusCode};

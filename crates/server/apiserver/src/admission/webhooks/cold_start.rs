@@ -8,7 +8,7 @@ use api_machinery::value_ext::ValueExt;
 use serde_json::Value;
 
 use super::subject::Subject;
-use crate::admission::certificates::requested_subject;
+use crate::admission::plugins::certificates::requested_subject;
 use crate::storage::loopback;
 use crate::types::{Operation, Sender};
 

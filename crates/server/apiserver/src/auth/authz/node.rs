@@ -451,7 +451,7 @@ fn authorize_csi_node(node: &str, info: &RequestInfo) -> Result<Verdict, ApiErro
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admission::testing::Objects;
+    use crate::admission::plugins::testing::Objects;
     use serde_json::json;
     use std::sync::atomic::{AtomicUsize, Ordering};
 

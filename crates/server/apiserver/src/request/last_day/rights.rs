@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::nodes::Selector;
 use super::records::LastDay;
-use crate::admission::authority;
+use crate::admission::plugins::authority;
 use crate::call::ResourceCall;
 use crate::registry::{Moment, PastRead, Registry, evaluate_past_reads};
 use crate::types::{Decision, RequestInfo};

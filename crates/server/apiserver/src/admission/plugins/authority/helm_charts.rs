@@ -10,7 +10,7 @@ use pod_rules::helm::{CRD_LABEL, GROUP, SERVICE_ACCOUNT};
 use serde_json::Value;
 
 use super::write::{Authority, Write};
-use crate::admission::object_name;
+use crate::admission::plugins::object_name;
 use crate::types::{Lookup, Operation};
 
 pub const CHARTS: &str = "helmcharts";

@@ -6,7 +6,7 @@ use api_machinery::meta;
 use api_machinery::status::ApiError;
 use serde_json::Value;
 
-use crate::admission::forbidden;
+use crate::admission::plugins::forbidden;
 use crate::auth::authz::{Authorizer, escalation};
 use crate::types::{AdmissionRequest, Lookup, Operation, RequestInfo};
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use api_machinery::resource::{Resource, Scope};
 use serde_json::json;
 
-use super::super::testing::{Objects, Write, resource};
 use super::*;
+use crate::admission::plugins::testing::{Objects, Write, resource};
 use crate::types::UserInfo;
 
 fn node_user() -> UserInfo {

@@ -10,7 +10,7 @@ use pod_rules::helm::{CHART_KEY, CONTROL_PLANE_LABEL, NAME_PREFIX, NODE_LABEL, S
 use serde_json::Value;
 
 use super::write::{Authority, Write, permission};
-use crate::admission::object_name;
+use crate::admission::plugins::object_name;
 use crate::auth::authz::bootstrap_policy::CONTROLLER_MANAGER;
 use crate::auth::authz::node::node_name_of;
 use crate::types::references;

@@ -11,7 +11,8 @@ data=/data
 # Only the machine that follows power-cut.sh has it.
 disk=/dev/nvme0n1
 export KUBECONFIG=$data/server/cred/admin.kubeconfig
-kubectl='kubectl --request-timeout=120s'
+# Each start of kubectl takes seconds here, a third of them in Go's collector.
+kubectl='env GOGC=800 kubectl --request-timeout=120s'
 
 diagnose() {
   code=$?
@@ -45,8 +46,8 @@ is() { # is FILE VALUE
 }
 status() { $kubectl get pod "$1" -o jsonpath="{.status.containerStatuses[0].$2}"; }
 container_process() { cat "$(container_group)/cgroup.procs" | head -n 1; }
+read_container_id() { id=$(status limited containerID | sed 's,.*://,,'); }
 container_group() {
-  id=$(status limited containerID | sed 's,.*://,,')
   if [ "$driver" = systemd ]; then echo "$group/cri-containerd-$id.scope"; else echo "$group/$id"; fi
 }
 limits() { # what the kernel knows of the pod and of its container
@@ -163,6 +164,7 @@ YAML
 step 'the server starts'
 setsid skiff server --data-dir $data --node-ip 172.30.0.2 --node-name vm --kubelet-arg config=/run/kubelet.yaml \
   --container-runtime "$runtime" --kube-proxy-arg proxy-mode=$proxy_mode >/run/server.log 2>&1 </dev/null &
+until_true 240 'the API server listens' sh -c 'busybox nc -w 5 127.0.0.1 6443 </dev/null 2>/dev/null'
 until_true 240 'the API server is ready' answers
 step 'the node becomes ready'
 $kubectl wait --for=create node/vm --timeout=240s
@@ -196,7 +198,6 @@ spec:
     resources: {limits: {memory: 48Mi}}
 YAML
 ready pod/limited
-$kubectl get pod limited
 uid=$($kubectl get pod limited -o jsonpath='{.metadata.uid}')
 if [ "$driver" = systemd ]; then
   all=/sys/fs/cgroup/kubepods.slice
@@ -206,6 +207,7 @@ else
   group=$all/burstable/pod$uid
 fi
 [ "$(cat $all/memory.max)" != max ] || { echo 'pods may use what the system reserves'; exit 1; }
+read_container_id
 limits
 
 check_what_a_stranger_reaches
@@ -216,11 +218,12 @@ reason=$(status greedy state.terminated.reason)
 [ "$reason" = OOMKilled ] || { echo "greedy ended because of $reason"; exit 1; }
 
 step 'a killed container starts again, within the same limits'
-old=$(status limited containerID)
+old=$id
 kill -9 "$(container_process)"
 $kubectl wait --for=jsonpath='{.status.containerStatuses[0].restartCount}'=1 pod/limited --timeout=240s
 ready pod/limited
-[ "$(status limited containerID)" != "$old" ] || { echo "the container is still $old"; exit 1; }
+read_container_id
+[ "$id" != "$old" ] || { echo "the container is still $old"; exit 1; }
 limits
 
 [ "$runtime" != builtin ] || check_builtin_runtime

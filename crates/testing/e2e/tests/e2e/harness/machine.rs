@@ -448,8 +448,11 @@ impl Cluster {
     }
 
     fn kubectl_line(&self, arguments: &str) -> String {
-        // Go's collector takes a quarter of the time of a short run.
-        format!("GOGC=800 out/bin/kubectl --kubeconfig {} {arguments}", self.kubeconfig().display())
+        // Go's collector and its idle threads take a third of the time of a short run.
+        format!(
+            "GOGC=800 GOMAXPROCS=1 out/bin/kubectl --kubeconfig {} {arguments}",
+            self.kubeconfig().display()
+        )
     }
 
     /// Runs kubectl, whose arguments are a line of shell; it must succeed.

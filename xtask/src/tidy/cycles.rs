@@ -88,9 +88,19 @@ mod tests {
     #[test]
     fn siblings_below_the_top_level_close_a_cycle_too() {
         let intent = "mod intent { use super::revert::FIELDS; }";
-        for revert in ["use super::intent;", "use crate::b::intent::find;", "mod inner { fn f() { super::super::intent::f() } }"] {
-            assert_eq!(found("", &format!("{intent} mod revert {{ {revert} }}")), ["b::intent b::revert"], "{revert}");
+        for revert in [
+            "use super::intent;",
+            "use crate::b::intent::find;",
+            "mod inner { fn f() { super::super::intent::f() } }",
+        ] {
+            assert_eq!(
+                found("", &format!("{intent} mod revert {{ {revert} }}")),
+                ["b::intent b::revert"],
+                "{revert}"
+            );
         }
-        assert!(found("", &format!("{intent} struct Shared; mod revert {{ use super::Shared; }}")).is_empty());
+        assert!(
+            found("", &format!("{intent} struct Shared; mod revert {{ use super::Shared; }}")).is_empty()
+        );
     }
 }

@@ -11,7 +11,10 @@ const MAX_ENTRIES: usize = 36;
 /// A crate below `crates/`, and its top-level modules as ARCHITECTURE.md lists them. Each imports only from those before it.
 const PARTS: &[(&str, &str)] = &[
     ("control/controllers", "framework workloads network storage nodes access all_kinds manager options"),
-    ("node/kubelet", "rules config shared images resources volumes containers node server pods kubelet commands options"),
+    (
+        "node/kubelet",
+        "rules config shared images resources volumes containers node server pods kubelet commands options",
+    ),
     (
         "server/apiserver",
         "types auth limits storage call egress conversion admission registry response proxy request server options",
@@ -25,7 +28,9 @@ const PARTS: &[(&str, &str)] = &[
 
 /// One finding for each import that points up, and for each module that the table lacks.
 pub fn check_order(root: &Path, graph: &Graph) -> Vec<String> {
-    let Some((_, parts)) = PARTS.iter().find(|(name, _)| root == Path::new("crates").join(name).join("src/lib.rs")) else {
+    let Some((_, parts)) =
+        PARTS.iter().find(|(name, _)| root == Path::new("crates").join(name).join("src/lib.rs"))
+    else {
         return Vec::new();
     };
     let position = |module: &str| parts.split(' ').position(|part| part == module);
@@ -35,8 +40,11 @@ pub fn check_order(root: &Path, graph: &Graph) -> Vec<String> {
         for (to, place) in imports {
             match (position(from), position(to)) {
                 (Some(from), Some(to)) if to < from => {}
-                (Some(_), Some(_)) => findings.push(format!("{place}: {from} must not know {to}, which is a later part")),
-                _ => findings.push(format!("{place}: {from} or {to} is not in the table of xtask/src/tidy/parts.rs")),
+                (Some(_), Some(_)) => {
+                    findings.push(format!("{place}: {from} must not know {to}, which is a later part"))
+                }
+                _ => findings
+                    .push(format!("{place}: {from} or {to} is not in the table of xtask/src/tidy/parts.rs")),
             }
         }
     }
@@ -53,7 +61,9 @@ pub fn check_directories(files: &[PathBuf]) -> Vec<String> {
     }
 
     entries.retain(|_, entries| entries.len() > MAX_ENTRIES);
-    let describe = |directory: &Path| format!("{}: more than {MAX_ENTRIES} modules; group them into parts", directory.display());
+    let describe = |directory: &Path| {
+        format!("{}: more than {MAX_ENTRIES} modules; group them into parts", directory.display())
+    };
     entries.into_keys().map(describe).collect()
 }
 
@@ -69,15 +79,26 @@ mod tests {
         };
 
         assert!(findings("pods", "images").is_empty());
-        assert_eq!(findings("images", "volumes"), ["a.rs:1: images must not know volumes, which is a later part"]);
+        assert_eq!(
+            findings("images", "volumes"),
+            ["a.rs:1: images must not know volumes, which is a later part"]
+        );
         assert_eq!(findings("pods", "unlisted").len(), 1);
     }
 
     #[test]
     fn a_directory_counts_as_one_entry_of_its_parent() {
-        let files = |directory: &str, count| Vec::from_iter((0..count).map(|number| PathBuf::from(format!("{directory}/{number}.rs"))));
+        let files = |directory: &str, count| {
+            Vec::from_iter((0..count).map(|number| PathBuf::from(format!("{directory}/{number}.rs"))))
+        };
 
-        assert!(check_directories(&[files("a/src", MAX_ENTRIES - 1), files("a/src/part", MAX_ENTRIES)].concat()).is_empty());
-        assert_eq!(check_directories(&[files("a/src", MAX_ENTRIES), files("a/src/part", 1)].concat()).len(), 1);
+        assert!(
+            check_directories(&[files("a/src", MAX_ENTRIES - 1), files("a/src/part", MAX_ENTRIES)].concat())
+                .is_empty()
+        );
+        assert_eq!(
+            check_directories(&[files("a/src", MAX_ENTRIES), files("a/src/part", 1)].concat()).len(),
+            1
+        );
     }
 }

@@ -42,20 +42,6 @@ pub const VERSION: &str = concat!("v1.37.1+skiff-", env!("CARGO_PKG_VERSION"));
 /// Key in the user's `extra` of a CSR that a bootstrap token submitted from the API server's own machine.
 pub const LOCAL_CONNECTION_EXTRA: &str = "authentication.skiff.dev/local-connection";
 
-pub use go::cron;
-pub use go::duration;
-pub use go::go_regexp;
-pub use go::go_text;
-pub use go::go_time;
-pub use json::encode;
-pub use json::literal_json;
-pub use json::outline;
-pub use json::partial;
-pub use json::reprint;
-pub use json::scan;
-pub use json::untrusted_json;
-pub use text::image_name;
-pub use text::query;
-pub use text::yaml_writer;
-pub use text::shell;
-pub use text::terminal;
+pub use go::{cron, duration, go_regexp, go_text, go_time};
+pub use json::{encode, literal_json, outline, partial, reprint, scan, untrusted_json};
+pub use text::{image_name, query, shell, terminal, yaml_writer};

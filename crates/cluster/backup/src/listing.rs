@@ -1,8 +1,8 @@
 //! `skiff snapshot list`.
 
-use api_machinery::terminal::table;
 use anyhow::Result;
 use api_machinery::clock::{self, rfc3339};
+use api_machinery::terminal::table;
 use offload::fs::File;
 use small_code::StableSort;
 

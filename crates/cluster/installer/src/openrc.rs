@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api_machinery::shell::quote_for_script;
 use anyhow::{Context as _, Result};
+use api_machinery::shell::quote_for_script;
 use host::process::{Command, LinuxRunner, Runner};
 use offload::PathExt;
 

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_client::connect::HandshakeError;
 use anyhow::{Context as _, Result, ensure};
+use api_client::connect::HandshakeError;
 use api_client::identity::Identity;
 use api_machinery::value_ext::ValueExt;
 use http::header::CONTENT_TYPE;

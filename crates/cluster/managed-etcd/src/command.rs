@@ -224,7 +224,10 @@ async fn format_member_table(cluster: &Membership, mut members: Vec<EtcdMember>)
         };
         let name = if member.name.is_empty() { "<none>" } else { member.name.as_str() };
         let version = status.as_ref().map_or("<none>", |status| status.version.as_str());
-        rows.push([name, &format!("{:x}", member.id), state, version, &member.peer_urls.join(",")].map(str::to_owned));
+        rows.push(
+            [name, &format!("{:x}", member.id), state, version, &member.peer_urls.join(",")]
+                .map(str::to_owned),
+        );
     }
     api_machinery::terminal::table(["NAME", "ID", "STATUS", "VERSION", "PEER URL"], &rows)
 }

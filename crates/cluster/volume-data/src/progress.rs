@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytesize::ByteSize;
 use offload::Mutex;
 
-
 /// restic takes about a minute for holes of this size.
 const SLOW_HOLE_BYTES: u64 = 16 << 30;
 

@@ -128,7 +128,9 @@ where
 /// Classifies a failed response by its status. A provider first checks for error codes that say more.
 pub fn classify(status: StatusCode, headers: &HeaderMap, message: String) -> ProviderError {
     let message = printable(&message);
-    if let Some(http_client::retry::Failure::Throttled(_)) = http_client::retry::Failure::of_response(status, headers) {
+    if let Some(http_client::retry::Failure::Throttled(_)) =
+        http_client::retry::Failure::of_response(status, headers)
+    {
         return throttled(headers, message);
     }
 

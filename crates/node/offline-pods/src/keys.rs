@@ -5,7 +5,6 @@
 use api_client::selector;
 use http::Method;
 use http::request::Parts;
-use percent_encoding::percent_decode_str;
 
 /// The pods of this node.
 pub(crate) const OWN_PODS: &str = "pods";
@@ -84,7 +83,8 @@ pub(crate) fn classify(request: &Parts, role: Role, node: &str) -> Call {
 
 fn classify_informer(request: &Parts, is_pod_input: bool, node: &str) -> Call {
     let query = request.uri.query().unwrap_or_default();
-    let parameter = |name: &str| api_machinery::query::parameter(query, name).unwrap_or_default().into_owned();
+    let parameter =
+        |name: &str| api_machinery::query::parameter(query, name).unwrap_or_default().into_owned();
 
     let mut key = format!("{}?{}", request.uri.path(), parameter("fieldSelector"));
     if key == format!("{ALL_PODS}{}", selector::on_node(node)) {

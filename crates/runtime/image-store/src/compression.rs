@@ -37,13 +37,17 @@ pub fn decompress<'a>(input: &'a mut dyn Read, cancel: &'a CancellationToken) ->
     (&mut *input).take(6).read_to_end(&mut magic)?;
     let input = BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(input));
 
-    let is_unsupported =
-        matches!(magic[..], [0xfd, b'7', b'z', b'X', b'Z', 0] | [b'B', b'Z', b'h', _, b'1', b'A'] | [0x04, 0x22, 0x4d, 0x18, ..]);
+    let is_unsupported = matches!(
+        magic[..],
+        [0xfd, b'7', b'z', b'X', b'Z', 0] | [b'B', b'Z', b'h', _, b'1', b'A'] | [0x04, 0x22, 0x4d, 0x18, ..]
+    );
     let decoder: Box<dyn Read + 'a> = match Compression::of(&magic) {
         Some(Compression::Gzip) => Box::new(MultiGzDecoder::new(input)),
         // The decoder's limit on the window, 128 MiB, bounds the memory.
         Some(Compression::Zstd) => Box::new(zstd::Decoder::with_buffer(input)?),
-        None if is_unsupported => return Err(invalid_data("xz, bzip2 and lz4 are not supported: use gzip or zstd")),
+        None if is_unsupported => {
+            return Err(invalid_data("xz, bzip2 and lz4 are not supported: use gzip or zstd"));
+        }
         None => Box::new(input),
     };
     Ok(BufReader::with_capacity(BUFFER_BYTES, Bounded { decoder, cancel, total_bytes: 0 }))

@@ -1,7 +1,7 @@
 //! Gives `skiff import` a client, the server's flags and the simulation of `what-if`.
 
-use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, bail};
+use api_client::session::KubeconfigFlags;
 use clap::{CommandFactory as _, Parser as _};
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;

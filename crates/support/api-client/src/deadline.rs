@@ -26,7 +26,8 @@ struct DeadlineExceeded;
 pub(crate) fn is_long_running<B>(request: &Request<B>) -> bool {
     let mut parameters = api_machinery::query::pairs(request.uri().query().unwrap_or_default());
     request.extensions().get::<Streaming>().is_some()
-        || parameters.any(|(name, value)| matches!((&*name, &*value), ("watch", "true" | "1") | ("follow", "true")))
+        || parameters
+            .any(|(name, value)| matches!((&*name, &*value), ("watch", "true" | "1") | ("follow", "true")))
 }
 
 /// When a request fails, if ever.

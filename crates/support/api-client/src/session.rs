@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use http_client::kubeconfig;
 use anyhow::{Context as _, Result, bail, ensure};
-use api_machinery::value_ext::ValueExt;
 use api_machinery::names;
+use api_machinery::value_ext::ValueExt;
 use clap::Args;
+use http_client::kubeconfig;
 use offload::PathExt;
 use serde_json::{Value, json};
 
@@ -122,8 +122,12 @@ impl KubeconfigFlags {
             config["current-context"] = context.as_str().into();
         }
 
-        let current = kubeconfig::current_context(&config).map_err(|error| KubeconfigError::new(&source, error))?;
-        let namespace = current.map(|context| context.str_field("namespace")).filter(|name| !name.is_empty()).map(str::to_owned);
+        let current =
+            kubeconfig::current_context(&config).map_err(|error| KubeconfigError::new(&source, error))?;
+        let namespace = current
+            .map(|context| context.str_field("namespace"))
+            .filter(|name| !name.is_empty())
+            .map(str::to_owned);
         let is_in_pod = source == Path::new(SERVICE_ACCOUNT);
         let context = if is_in_pod { String::new() } else { config.str_field("current-context").to_owned() };
 

@@ -7,8 +7,8 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use api_machinery::tunnel::TIMEOUT;
 use anyhow::{Context as _, Result, anyhow, bail};
+use api_machinery::tunnel::TIMEOUT;
 use futures::future::BoxFuture;
 use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Uri};

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base64::engine::general_purpose::STANDARD;
-use base64::Engine as _;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use api_machinery::go_text::join_host_port;
 use api_machinery::value_ext::ValueExt;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use http::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use rustls::client::ResolvesClientCert;
 use serde_json::Value;
@@ -112,7 +112,8 @@ pub(crate) fn authorization_header(user: &Value) -> Result<Option<HeaderValue>> 
         }
     }
 
-    let from_file = String::from_utf8_lossy(&data_or_file(user, "tokenFile")?.unwrap_or_default()).trim().to_owned();
+    let from_file =
+        String::from_utf8_lossy(&data_or_file(user, "tokenFile")?.unwrap_or_default()).trim().to_owned();
     let token = if from_file.is_empty() { non_empty_field(user, "token") } else { Some(from_file.as_str()) };
     let header = match (token, non_empty_field(user, "username")) {
         (Some(token), _) => format!("Bearer {}", token.trim()),

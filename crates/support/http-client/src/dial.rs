@@ -5,7 +5,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use tokio::net::TcpStream;
 use anyhow::{Context as _, Result, anyhow, bail};
 use api_machinery::tunnel::{TIMEOUT, dial_error};
 use futures::future::BoxFuture;
@@ -13,6 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use http::Uri;
 use streaming::Stream;
+use tokio::net::TcpStream;
 
 /// For each address.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);

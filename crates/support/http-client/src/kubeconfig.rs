@@ -114,7 +114,9 @@ pub fn merge(files: &[Value]) -> Value {
 pub fn current_context(file: &Value) -> Result<Option<&Value>, ReadError> {
     match file.str_field("current-context") {
         "" => Ok(None),
-        name => find_entry(file, "context", Some(name)).map(Some).ok_or_else(|| ReadError::NoContext(name.to_owned())),
+        name => find_entry(file, "context", Some(name))
+            .map(Some)
+            .ok_or_else(|| ReadError::NoContext(name.to_owned())),
     }
 }
 
@@ -144,5 +146,9 @@ pub fn data_or_file(entry: &Value, field: &'static str) -> Result<Option<Vec<u8>
     }
 
     let Some(path) = non_empty_field(entry, field) else { return Ok(None) };
-    offload::fs::read(path).map(Some).map_err(|error| ReadError::UnreadableField { field, path: path.into(), error })
+    offload::fs::read(path).map(Some).map_err(|error| ReadError::UnreadableField {
+        field,
+        path: path.into(),
+        error,
+    })
 }

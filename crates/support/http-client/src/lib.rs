@@ -28,6 +28,7 @@ pub use error::{CallError, status_message};
 pub use proxy::{Proxies, exempt_from_proxies, proxy_from_variables};
 pub use proxy_url::InvalidProxy;
 pub use tls::{
-    HandshakeError, TlsConfigError, add_pem_roots, has_system_bundle, system_roots, system_roots_version, tls_config,
+    HandshakeError, TlsConfigError, add_pem_roots, has_system_bundle, system_roots, system_roots_version,
+    tls_config,
 };
 pub use webhook::Webhook;

@@ -33,7 +33,12 @@ pub struct Redirects {
 impl Redirects {
     /// Points the request at a response's target, and returns whether there is one. Credentials stay with the scheme, host and port
     /// of the first URL.
-    pub fn follow(&mut self, request: &mut Request<Bytes>, status: StatusCode, headers: &HeaderMap) -> Result<bool, RedirectError> {
+    pub fn follow(
+        &mut self,
+        request: &mut Request<Bytes>,
+        status: StatusCode,
+        headers: &HeaderMap,
+    ) -> Result<bool, RedirectError> {
         let Some(target) = target(request.uri(), status, headers)? else { return Ok(false) };
         if self.count == MAX_REDIRECTS {
             return Err(RedirectError::TooMany);
@@ -59,7 +64,9 @@ impl Redirects {
 
 /// The URL to which a response from `base` redirects; `None` if it is no redirect.
 pub fn target(base: &Uri, status: StatusCode, headers: &HeaderMap) -> Result<Option<Uri>, RedirectError> {
-    let Some(location) = headers.get(LOCATION).filter(|location| !location.is_empty()) else { return Ok(None) };
+    let Some(location) = headers.get(LOCATION).filter(|location| !location.is_empty()) else {
+        return Ok(None);
+    };
     if !status.is_redirection() {
         return Ok(None);
     }
@@ -68,7 +75,9 @@ pub fn target(base: &Uri, status: StatusCode, headers: &HeaderMap) -> Result<Opt
     let scheme = base.scheme_str().unwrap_or_default();
     let url = match resolve(scheme, path, &String::from_utf8_lossy(location.as_bytes())) {
         Location::Url(url) => url,
-        Location::Path(path) => format!("{scheme}://{}{path}", base.authority().map_or("", |host| host.as_str())),
+        Location::Path(path) => {
+            format!("{scheme}://{}{path}", base.authority().map_or("", |host| host.as_str()))
+        }
     };
     match url.parse::<Uri>() {
         Ok(url) if matches!(url.scheme_str(), Some("http" | "https")) => Ok(Some(url)),
@@ -145,13 +154,20 @@ pub fn origin_of(url: &Uri) -> String {
 mod tests {
     use super::*;
 
-    fn redirect(redirects: &mut Redirects, request: &mut Request<Bytes>, location: &str) -> Result<bool, RedirectError> {
+    fn redirect(
+        redirects: &mut Redirects,
+        request: &mut Request<Bytes>,
+        location: &str,
+    ) -> Result<bool, RedirectError> {
         let headers = HeaderMap::from_iter([(LOCATION, location.parse().expect("a header"))]);
         redirects.follow(request, StatusCode::FOUND, &headers)
     }
 
     fn request(body: &'static str) -> Request<Bytes> {
-        Request::get("https://a.test/b/c/d?q").header(AUTHORIZATION, "secret").body(body.into()).expect("a request")
+        Request::get("https://a.test/b/c/d?q")
+            .header(AUTHORIZATION, "secret")
+            .body(body.into())
+            .expect("a request")
     }
 
     /// The relative cases are from RFC 3986, section 5.4.
@@ -178,8 +194,14 @@ mod tests {
     #[test]
     fn bodies_other_schemes_and_loops_are_refused() {
         let mut redirects = Redirects::default();
-        assert_eq!(redirect(&mut redirects, &mut request("a"), "//b.test"), Err(RedirectError::BodyToOtherOrigin));
-        assert_eq!(redirect(&mut redirects, &mut request(""), "ftp://a.test"), Err(RedirectError::InvalidLocation));
+        assert_eq!(
+            redirect(&mut redirects, &mut request("a"), "//b.test"),
+            Err(RedirectError::BodyToOtherOrigin)
+        );
+        assert_eq!(
+            redirect(&mut redirects, &mut request(""), "ftp://a.test"),
+            Err(RedirectError::InvalidLocation)
+        );
 
         let mut redirects = Redirects::default();
         let outcomes = Vec::from_iter((0..11).map(|_| redirect(&mut redirects, &mut request(""), "/")));

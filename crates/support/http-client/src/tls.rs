@@ -4,10 +4,10 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use rustls_pki_types::UnixTime;
 use jiff::Timestamp;
 use offload::PathExt;
 use rustls::{CertificateError, ClientConfig, InvalidMessage};
+use rustls_pki_types::UnixTime;
 use trust::Roots;
 
 use crate::exchange::ExchangeError;
@@ -167,7 +167,12 @@ impl HandshakeError {
     pub fn is_from_other_authority(&self) -> bool {
         let ExchangeError::Tls(io) = &self.0 else { return false };
         let cause = io.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        matches!(cause, Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)))
+        matches!(
+            cause,
+            Some(rustls::Error::InvalidCertificate(
+                CertificateError::UnknownIssuer | CertificateError::BadSignature
+            ))
+        )
     }
 }
 
@@ -187,7 +192,9 @@ fn describe_tls_error(error: &ExchangeError) -> String {
     let why = match why {
         CertificateError::UnknownIssuer => "certificate signed by unknown authority".to_owned(),
         CertificateError::ExpiredContext { time, not_after } => describe_validity(*time, "after", *not_after),
-        CertificateError::NotValidYetContext { time, not_before } => describe_validity(*time, "before", *not_before),
+        CertificateError::NotValidYetContext { time, not_before } => {
+            describe_validity(*time, "before", *not_before)
+        }
         CertificateError::BadEncoding => "malformed certificate".to_owned(),
         CertificateError::Other(violation) => violation.to_string(),
         other => other.to_string(),

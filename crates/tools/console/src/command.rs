@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result};
+use api_client::session::KubeconfigFlags;
 use api_machinery::entropy::Entropy;
 use api_machinery::terminal;
 use clap::Args;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, bail, ensure};
+use api_client::session::KubeconfigFlags;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use bytesize::ByteSize;
 use api_machinery::value_ext::ValueExt;
+use bytesize::ByteSize;
 use maud::{Markup, Render, html};
 use serde_json::Value;
 use small_code::StableSort;

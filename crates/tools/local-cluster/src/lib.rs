@@ -8,17 +8,12 @@
 #[macro_use]
 extern crate printing;
 
-// Commands.
 pub mod commands;
-mod images;
-mod network;
-mod owner;
-pub mod selection;
-
-// Whose cluster it is, and what that user may do.
 mod context;
-
-mod nodes;
-
+mod images;
 mod layout;
+mod network;
+mod nodes;
+mod owner;
 mod progress;
+pub mod selection;

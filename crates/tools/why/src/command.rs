@@ -3,8 +3,8 @@
 use std::io::{ErrorKind, Write};
 use std::path::PathBuf;
 
-use api_client::session::{KubeconfigFlags, Session};
 use anyhow::{Result, bail};
+use api_client::session::{KubeconfigFlags, Session};
 use api_machinery::clock::Clock;
 use api_machinery::terminal;
 use clap::{Args, ValueEnum};

@@ -5,12 +5,9 @@
 //! placeholder, which `follow` replaces. Logs, sockets and history are `evidence`, which is read when a rule needs it.
 //! Only the standard API is required, and an explanation changes nothing.
 //!
-//! `rules` selects by kind. `workloads` and `jobs` lead to `pods`, and those to `scheduling` or `containers`, whose errors
-//! `logs` finds and `hints` relates to the spec. `route` follows a connection, for `reach` and for a container's `dependencies`.
-//! `local_volumes` adds what concerns local-path volumes to the rules for nodes, pods and PVCs.
-//!
-//! `general` then applies to every object, of any kind: its `conditions`, `warnings`, `references` and `schedules`. A list of
-//! problems has the objects of all `other_kinds` too.
+//! Each part says what it owns and what it must not know. It imports only from those before it: `text`, `snapshot`, `explanation`, then the
+//! rules in `general`, `volumes`, `connections`, `pods`, `workloads` and `services`. `rules` selects among them by kind, and applies
+//! `general` to every object. `query` reads the cluster for them.
 //!
 //! A rule states a cause as a [`Text`], in which what others wrote is [`Quoted`], and its remedy as [`Advice`], which cannot hold
 //! their text. `metering`, `pruning` and the allowances in `evidence` and `follow` limit what their objects cost the reader.

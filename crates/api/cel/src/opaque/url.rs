@@ -1,7 +1,7 @@
 //! URLs, parsed as Go's `url.ParseRequestURI` does.
 
-use percent_encoding::percent_decode_str;
 use api_machinery::query::has_valid_escapes;
+use percent_encoding::percent_decode_str;
 
 /// A URL in its parts.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -23,7 +23,8 @@ pub struct ImageName<'a> {
 impl<'a> ImageName<'a> {
     /// Splits any text.
     pub fn split(text: &'a str) -> Self {
-        let (tagged, digest) = text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
+        let (tagged, digest) =
+            text.split_once('@').map_or((text, None), |(rest, digest)| (rest, Some(digest)));
         let (repository, tag) = match tagged.rsplit_once(':') {
             // A colon before a slash belongs to the registry's port.
             Some((repository, tag)) if !tag.contains('/') => (repository, Some(tag)),

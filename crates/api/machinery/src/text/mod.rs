@@ -2,6 +2,6 @@
 
 pub mod image_name;
 pub mod query;
-pub mod yaml_writer;
 pub mod shell;
 pub mod terminal;
+pub mod yaml_writer;

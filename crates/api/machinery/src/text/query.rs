@@ -20,6 +20,8 @@ pub fn undecoded_pairs(query: &str) -> impl Iterator<Item = (&str, &str)> {
 
 /// Whether two hexadecimal digits follow each `%`, as Go's `net/url` requires.
 pub fn has_valid_escapes(text: &str) -> bool {
-    let is_escape = |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
+    let is_escape = |rest: &str| {
+        rest.get(..2).is_some_and(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    };
     text.split('%').skip(1).all(is_escape)
 }

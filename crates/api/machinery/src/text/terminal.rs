@@ -2,8 +2,8 @@
 
 use std::io::Write as _;
 
-use tabwriter::TabWriter;
 use serde_json::Value;
+use tabwriter::TabWriter;
 
 /// C0 and C1 controls, DEL, Unicode line separators, and the controls that reorder bidirectional text.
 pub(crate) fn is_unsafe(character: char) -> bool {

@@ -142,7 +142,12 @@ mod tests {
     #[test]
     fn indentation_cannot_multiply_an_objects_size() {
         let lines = json!("a\n".repeat(1000));
-        let nest = |depth| (0..depth).fold(lines.clone(), |inner, level| if level % 3 == 0 { json!([inner]) } else { json!({"a": inner}) });
+        let nest = |depth| {
+            (0..depth).fold(
+                lines.clone(),
+                |inner, level| if level % 3 == 0 { json!([inner]) } else { json!({"a": inner}) },
+            )
+        };
 
         for depth in 0..60 {
             let written = to_text(&nest(depth));

@@ -9,8 +9,8 @@ use std::cell::RefCell;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use api_machinery::image_name::full_image_name;
 use anyhow::{Result, anyhow, bail, ensure};
+use api_machinery::image_name::full_image_name;
 use api_machinery::terminal::escape;
 use clap::Args;
 use futures::StreamExt as _;

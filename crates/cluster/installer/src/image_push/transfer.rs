@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_machinery::terminal::escape;
+use bytesize::ByteSize;
 use kubelet::image_push::SourceImages;
 use kubelet::image_push::protocol::{MAX_PIECE_BYTES, Operation, Progress, Task, encode_body};
 use small_code::spawn_blocking;
@@ -79,11 +79,8 @@ impl Transfer<'_> {
             self.total = missing.iter().map(|(layer, _)| parts.layers[*layer].size).sum();
             self.done = missing.iter().map(|(_, received)| received).sum();
 
-            let resumed = if self.done > 0 {
-                format!(", resuming at {}", ByteSize(self.done))
-            } else {
-                String::new()
-            };
+            let resumed =
+                if self.done > 0 { format!(", resuming at {}", ByteSize(self.done)) } else { String::new() };
             let (count, size) = (missing.len(), ByteSize(self.total));
             eprintln!("{link}: {names} lacks {count} of {} layers, {size}{resumed}", parts.layers.len());
             for (layer, received) in missing {

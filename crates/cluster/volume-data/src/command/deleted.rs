@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use bytesize::ByteSize;
-use api_machinery::terminal::table;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::{Api, Context};
 use api_machinery::names::is_dns1123_label;
 use api_machinery::table::{human_duration, since};
 use api_machinery::terminal::escape;
+use api_machinery::terminal::table;
+use bytesize::ByteSize;
 use k8s_openapi::api::core::v1::{
     Namespace, Node, PersistentVolumeClaim, PersistentVolumeClaimSpec, VolumeResourceRequirements,
 };
@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 use super::request::{POLL_INTERVAL, Requester};
 use crate::node_reports;
-use crate::protocol::{describe_error};
+use crate::protocol::describe_error;
 
 const PURGE_TIMEOUT: Duration = Duration::from_mins(5);
 /// What `--namespace-uid` takes for a volume whose namespace was not recorded.
@@ -154,7 +154,7 @@ impl Listing {
                 volume.namespace.clone(),
                 volume.claim.clone(),
                 volume.node.clone(),
-                volume.bytes.map_or_else(|| "unknown".to_owned(), ByteSize),
+                volume.bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize(bytes).to_string()),
                 volume
                     .deleted
                     .map_or_else(|| "unknown".to_owned(), |time| format!("{} ago", since(time, now))),
@@ -169,10 +169,13 @@ impl Listing {
             if follows_table {
                 println!();
             }
-            print!("{}", table(
-                ["NAMESPACE", "DELETED PVC", "NODE", "USED", "DELETED", "KEPT FOR", "ID", "NOTES"],
-                &rows,
-            ));
+            print!(
+                "{}",
+                table(
+                    ["NAMESPACE", "DELETED PVC", "NODE", "USED", "DELETED", "KEPT FOR", "ID", "NOTES"],
+                    &rows,
+                )
+            );
         }
         self.print_gaps();
         !rows.is_empty()

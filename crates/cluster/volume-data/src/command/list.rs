@@ -1,11 +1,11 @@
 //! `skiff volume list`, from what the controller has written on the PVCs.
 
-use bytesize::ByteSize;
-use api_machinery::terminal::table;
 use anyhow::{Context as _, Result};
 use api_client::{Api, Context, ObjectKey};
 use api_machinery::table::since;
 use api_machinery::terminal::escape;
+use api_machinery::terminal::table;
+use bytesize::ByteSize;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 use kube::api::ListParams;
@@ -84,7 +84,7 @@ fn describe_claim(claim: &PersistentVolumeClaim, now: Timestamp) -> Option<[Stri
     let [node, used, last_backup, notes] = match status(claim).filter(|status| !status.node.is_empty()) {
         Some(status) => [
             status.node.clone(),
-            status.used_bytes.map_or_else(|| "unknown".to_owned(), ByteSize),
+            status.used_bytes.map_or_else(|| "unknown".to_owned(), |bytes| ByteSize(bytes).to_string()),
             describe_last_backup(&status, now),
             describe_state(&status),
         ],
@@ -160,7 +160,7 @@ pub fn backups(context: &Context, claim: &PersistentVolumeClaim) -> Result<()> {
                 backup.id.clone(),
                 backup.time.to_string(),
                 since(backup.time, now),
-                ByteSize(backup.bytes),
+                ByteSize(backup.bytes).to_string(),
                 describe_backup(backup).to_owned(),
             ]
         })

@@ -1,8 +1,8 @@
 //! Takes one backup of a volume.
 
-use bytesize::ByteSize;
 use anyhow::{Context as _, Result, ensure};
 use api_machinery::cron::Schedule;
+use bytesize::ByteSize;
 use futures::FutureExt as _;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::PersistentVolume;

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use bytesize::ByteSize;
 use anyhow::{Result, ensure};
 use backup::ReadOnly;
+use bytesize::ByteSize;
 use futures::FutureExt as _;
 use pod_rules::volume_status::Failure;
 
@@ -12,7 +12,7 @@ use super::job::Job;
 use super::session::ConnectionLost;
 use super::slots::Chore;
 use super::state::Listing;
-use crate::protocol::{describe_error};
+use crate::protocol::describe_error;
 use crate::repository::{Catalog, ClaimRepository, Extent, Gateway, NotCreated, Purpose, WriteRefused};
 
 /// The most backups that the annotations list. Older ones can still be restored.

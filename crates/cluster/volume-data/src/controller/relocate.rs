@@ -6,9 +6,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use anyhow::{Context as _, Result, ensure};
 use api_client::Api;
+use bytesize::ByteSize;
 use futures::FutureExt as _;
 use futures::future::select_all;
 use jiff::Timestamp;
@@ -264,11 +264,8 @@ impl Job {
         } else {
             format!("but left out what is mounted inside the volume, at {}", sent.left_out.join(", "))
         };
-        let summary = format!(
-            "moved {} from node {from} to node {}, {result}",
-            ByteSize(sent.bytes),
-            target.node
-        );
+        let summary =
+            format!("moved {} from node {from} to node {}, {result}", ByteSize(sent.bytes), target.node);
         Ok(Prepared { session, old_copy: Fate::RemoveIfUnchanged(sent.fingerprint), summary })
     }
 

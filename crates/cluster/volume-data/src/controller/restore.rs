@@ -1,13 +1,13 @@
 //! Fills a volume's new directory from a backup.
 
-use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail};
+use bytesize::ByteSize;
 use pod_rules::volume_record::{Operation, Place, Resumption};
 use pod_rules::volume_status::Request;
 
 use super::job::{Job, Objects};
 use super::session::Session;
-use crate::protocol::{Step};
+use crate::protocol::Step;
 use crate::repository::{Access, Catalog, Entry, Purpose};
 
 /// The most backups that an error names.

@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use anyhow::{Context as _, Result, bail, ensure};
 use api_client::Api;
+use bytesize::ByteSize;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -27,9 +27,7 @@ use tokio::time::Instant;
 use transport::stream::Stream;
 
 use self::link::Link;
-use crate::protocol::{
-    FILES_MISSING, Found, Order, Reply, Step, blocking, describe_error, place_of,
-};
+use crate::protocol::{FILES_MISSING, Found, Order, Reply, Step, blocking, describe_error, place_of};
 use crate::restic::{ResticSources, Side};
 
 /// How long the kubelet may take to release a volume once its pods are gone from the API.

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Component, Path, PathBuf};
 
-use api_machinery::shell::quote_for_script;
 use anyhow::Result;
+use api_machinery::shell::quote_for_script;
 use api_machinery::value_ext::ValueExt;
 use api_machinery::{duration, meta, names};
 use base64::Engine as _;

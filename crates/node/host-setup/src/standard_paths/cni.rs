@@ -3,8 +3,8 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
-use api_machinery::shell::quote_for_script;
 use anyhow::{Result, anyhow, ensure};
+use api_machinery::shell::quote_for_script;
 use host::mount::bind_mounts::is_same_file;
 use node_files::files;
 use node_files::paths::builtin_runtime_dir_in;

@@ -3,10 +3,10 @@
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use bytesize::ByteSize;
-use api_machinery::image_name::with_tag;
 use anyhow::{Context as _, Result, bail, ensure};
+use api_machinery::image_name::with_tag;
 use api_machinery::terminal::escape;
+use bytesize::ByteSize;
 use clap::{Args, Subcommand};
 use cri::messages::{AuthConfig, Image, ImageSpec, PullImageRequest};
 use managed_runtime::archive::PAUSE_IMAGE;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api_machinery::image_name::full_image_name;
 use anyhow::{Context as _, Result};
+use api_machinery::image_name::full_image_name;
 use cri::messages::ContainerState;
 use managed_runtime::archive::PAUSE_IMAGE;
 use small_code::CollectBTree;

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::image_name::ImageName;
 use api_client::events::EventType;
 use api_machinery::clock::Clock;
+use api_machinery::image_name::ImageName;
 use cri::messages::Image;
 use host::system::Disk;
 use jiff::Timestamp;

@@ -15,11 +15,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::image_name::ImageName;
 use anyhow::{Context as _, anyhow, bail};
 use api_client::Context;
 use api_client::events::EventType;
 use api_client::rate_limit::RateLimiter;
+use api_machinery::image_name::ImageName;
+use api_machinery::image_name::with_tag;
 use cri::messages::{Image, ImageSpec, PodSandboxConfig, PullImageRequest};
 use host::process::LinuxRunner;
 use jiff::{SignedDuration, Timestamp};
@@ -32,7 +33,6 @@ use tokio::time::Instant;
 
 use self::archives::ArchivedImages;
 use self::credentials::{CredentialProviders, Credentials, NodeDockerConfig};
-use self::image_names::with_tag;
 use self::pull_records::{Access, PullRecords};
 use self::rewritten_pulls::RewrittenPulls;
 use crate::config::Config;

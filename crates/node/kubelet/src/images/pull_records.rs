@@ -15,7 +15,6 @@ use offload::IoMutex;
 use serde::{Deserialize, Serialize};
 use small_code::CollectBTree;
 
-
 /// CI has a new token for each job. A pod whose credentials were forgotten only has to pull again.
 const MAX_HOLDERS: usize = 100;
 

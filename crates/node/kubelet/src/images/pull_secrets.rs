@@ -1,7 +1,7 @@
 //! Registry credentials for a pod's image pulls.
 
-use api_machinery::image_name::repository_of;
 use api_client::events::EventType;
+use api_machinery::image_name::repository_of;
 use k8s_openapi::api::core::v1::Pod;
 use prost::Message as _;
 use sha2::{Digest, Sha256};

@@ -20,7 +20,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use percent_encoding::percent_decode_str;
 use anyhow::{anyhow, bail};
 use api_client::clients::ClientAuthenticator;
 use api_client::informer::Informer;
@@ -36,6 +35,7 @@ use k8s_openapi::api::authentication::v1::UserInfo;
 use k8s_openapi::api::core::v1::Pod;
 use local_volumes::local_path::DeletedVolumes;
 use offload::{Mutex, PathExt};
+use percent_encoding::percent_decode_str;
 use small_code::SpawnBoxed;
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -271,7 +271,8 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let segments = request.uri().path().trim_matches('/').split('/');
-    let decoded: Vec<_> = segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned()).collect();
+    let decoded: Vec<_> =
+        segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy().into_owned()).collect();
     let path: Vec<_> = decoded.iter().map(String::as_str).collect();
 
     if let Err((status, message)) =

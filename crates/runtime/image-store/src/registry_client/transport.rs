@@ -5,13 +5,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_client::redirect::{Redirects, origin_of};
 use anyhow::Context as _;
 use api_machinery::untrusted_json;
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use http_client::exchange::Body;
+use http_client::redirect::{Redirects, origin_of};
 use http_client::retry::{Failure, Retries, is_repeatable};
 use http_client::{CallError, Client, ClientOptions, Proxies};
 use offload::Mutex;

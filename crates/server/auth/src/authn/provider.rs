@@ -6,7 +6,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_client::redirect::Redirects;
 use anyhow::{Context as _, Result, bail};
 use api_machinery::clock::Clock;
 use api_machinery::untrusted_json;
@@ -15,6 +14,7 @@ use bytes::Bytes;
 use http::header::{ACCEPT, AUTHORIZATION};
 use http::{Request, Uri};
 use http_client::Client;
+use http_client::redirect::Redirects;
 use jiff::Timestamp;
 use offload::Mutex;
 use serde_json::Value;

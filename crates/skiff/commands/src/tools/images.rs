@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::{Result, ensure};
+use api_client::session::KubeconfigFlags;
 use api_machinery::terminal::escape;
 use clap::{Args, Subcommand};
 use installer::image_push::{self, TargetFlags};

@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::Result;
 use api_client::Context;
+use api_client::session::KubeconfigFlags;
 use api_machinery::clock::Clock;
 use api_machinery::entropy::Entropy;
 use clap::{Args, Subcommand};

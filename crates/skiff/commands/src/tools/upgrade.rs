@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::Result;
 use api_client::options::BaseContext;
+use api_client::session::KubeconfigFlags;
 use api_machinery::terminal::escape;
 use apiserver::cluster_upgrade::UpgradeHandler;
 use clap::Args;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use api_client::session::KubeconfigFlags;
 use anyhow::Result;
+use api_client::session::KubeconfigFlags;
 use apiserver::access::{AccessConfig, OwnNode};
 use clap::Args;
 use join::user_command::{Administrator, UserCommand};

@@ -1,8 +1,8 @@
 //! Wires `skiff volume` to a kubeconfig, and the volume controller and its sessions into the server and the agent.
 
-use api_client::session::KubeconfigFlags;
 use anyhow::{Context as _, Result, ensure};
 use api_client::options::BaseContext;
+use api_client::session::KubeconfigFlags;
 use clap::Args;
 use tokio_util::sync::CancellationToken;
 use volume_data::ResticSources;

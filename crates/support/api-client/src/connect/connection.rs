@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use transport::cork::Corked;
-use http_client::Opened;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::HOST;
 use http::{HeaderValue, Request, Response, Uri};
 use http_body_util::{BodyExt as _, Limited};
+use http_client::Opened;
 use hyper::body::{Frame, Incoming, SizeHint};
 use hyper::client::conn::{TrySendError, http1, http2};
 use hyper::rt::Executor;
@@ -21,7 +20,7 @@ use offload::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tower::BoxError;
-
+use transport::cork::Corked;
 
 /// Interval of HTTP/2 pings, and the timeout of each.
 const PING_INTERVAL: Duration = Duration::from_secs(10);

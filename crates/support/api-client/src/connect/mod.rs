@@ -16,13 +16,12 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
 
-use transport::stream::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::header::{AUTHORIZATION, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Request, Response, StatusCode, Uri};
-pub use http_client::{HandshakeError, exempt_from_proxies};
 use http_client::{ClientOptions, Opened, Protocols, Proxies};
+pub use http_client::{HandshakeError, exempt_from_proxies};
 use instrumentation::Component;
 use kube::client::Body;
 use offload::Mutex;
@@ -32,6 +31,7 @@ use rustls_pki_types::{CertificateDer, ServerName};
 use tokio::time::Instant;
 use tokio_rustls::client::TlsStream;
 use tower::BoxError;
+use transport::stream::Stream;
 
 use self::connection::ResponseBody;
 use self::connector::Connector;
@@ -281,8 +281,9 @@ impl ConnectionPool {
 
         // The URL is not repeated: it may hold a password.
         let proxies = match (&endpoint.proxy_url, &endpoint.environment_proxy) {
-            (Some(url), _) => Proxies::from_url(url)
-                .map_err(|_| ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned()))?,
+            (Some(url), _) => Proxies::from_url(url).map_err(|_| {
+                ConnectError::Invalid("proxy-url", "must be an http, https or socks5 URL".to_owned())
+            })?,
             (None, Some(value)) => Proxies::from_variable(value)
                 .map_err(|error| ConnectError::Invalid("proxy variable", error.to_string()))?,
             (None, None) => Proxies::default(),

@@ -11,8 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::{
-    Authorization, Credentials, Issuer, Kubeconfig, KubeconfigError, Verification, is_set,
-    select_entries,
+    Authorization, Credentials, Issuer, Kubeconfig, KubeconfigError, Verification, is_set, select_entries,
 };
 
 /// A user's `auth-provider` named `oidc`, the only one that kubectl still has.

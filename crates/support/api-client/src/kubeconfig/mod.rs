@@ -175,7 +175,8 @@ impl Kubeconfig {
         let ignored =
             UNSUPPORTED.into_iter().filter(|field| is_set(&cluster[field]) || is_set(&user[field])).collect();
 
-        let authority = data_or_file(cluster, "certificate-authority").map_err(|error| invalid(error.to_string()))?;
+        let authority =
+            data_or_file(cluster, "certificate-authority").map_err(|error| invalid(error.to_string()))?;
         let has_authority = authority.is_some();
         let authority = authority.unwrap_or_default();
         // An empty file must not widen the trust to the system's CAs.

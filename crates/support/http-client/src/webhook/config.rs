@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result, bail};
 use http::{HeaderValue, Uri};
 use serde_json::Value;
 
-use crate::kubeconfig::{self, current_context, data_or_file, find_entry, non_empty_field, selected};
 use crate::credentials::authorization_header;
 use crate::dial::is_https;
+use crate::kubeconfig::{self, current_context, data_or_file, find_entry, non_empty_field, selected};
 
 const UNSUPPORTED: [&str; 6] = ["exec", "auth-provider", "as", "as-uid", "as-groups", "as-user-extra"];
 

@@ -108,9 +108,9 @@ impl Loaded {
     fn new(config: Kubeconfig) -> Result<Loaded> {
         let tls = if is_https(&config.url) { Some(Arc::new(client_config(&config)?)) } else { None };
         let proxies = match &config.proxy {
-            Some(url) => {
-                Proxies::from_url(url).ok().context("cluster.proxy-url must be an http, https or socks5 URL")?
-            }
+            Some(url) => Proxies::from_url(url)
+                .ok()
+                .context("cluster.proxy-url must be an http, https or socks5 URL")?,
             None => Proxies::from_env(),
         };
 

@@ -6,11 +6,11 @@ use std::io::{IsTerminal, Seek};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-use image_store::compression::Compression;
-use api_machinery::image_name::with_tag;
 use anyhow::{Context, Result, bail, ensure};
+use api_machinery::image_name::with_tag;
 use api_machinery::terminal::escape;
 use host::process::{Command, LinuxRunner, Runner};
+use image_store::compression::Compression;
 use kubelet::node_runtime::read_archive_names;
 use offload::PathExt;
 use small_code::CollectBTree;

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::Duration;
 
-use bytesize::ByteSize;
-use api_machinery::image_name::full_image_name;
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use api_machinery::image_name::full_image_name;
 use api_machinery::terminal::escape;
+use bytesize::ByteSize;
 use kubelet::node_runtime::{NodeImage, NodeRuntime};
 use tokio::time::Instant;
 use transport::retry::Backoff;
@@ -145,7 +145,13 @@ pub async fn list(layout: &Layout) -> Result<()> {
     let mut lines = Vec::new();
     for ((name, id), row) in rows {
         let used = if row.is_used { "yes" } else { "no" };
-        lines.push([name.to_string(), id.to_string(), ByteSize(row.bytes).to_string(), used.to_owned(), row.nodes.join(",")]);
+        lines.push([
+            name.to_string(),
+            id.to_string(),
+            ByteSize(row.bytes).to_string(),
+            used.to_owned(),
+            row.nodes.join(","),
+        ]);
     }
     print!("{}", api_machinery::terminal::table(["NAME", "ID", "SIZE", "USED", "NODES"], &lines));
     Ok(())

@@ -154,7 +154,10 @@ fn traits(pod: &Value) -> Vec<Text> {
         let security = |field| security_setting(pod, container, field);
         let resources = &container["resources"];
         possible.extend([
-            (name.lacks_version() || (name.tag == Some("latest") && name.digest.is_none()), "the image tag latest"),
+            (
+                name.lacks_version() || (name.tag == Some("latest") && name.digest.is_none()),
+                "the image tag latest",
+            ),
             (!image.contains('@'), "an image without a digest"),
             (*security("privileged") == true, "a privileged container"),
             (*security("runAsUser") == 0, "runAsUser 0"),

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use api_client::session::{KubeconfigFlags, Session};
 use anyhow::{Result, bail};
+use api_client::session::{KubeconfigFlags, Session};
 use api_machinery::{names, terminal};
 use clap::{Args, ValueEnum};
 use serde_json::json;

@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use http_client::redirect::{self, Location, escape_reference};
-use api_machinery::query::has_valid_escapes;
 use api_machinery::go_text::join_host_port;
+use api_machinery::query::has_valid_escapes;
 use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Request, Uri};
 use http_body_util::{BodyExt, Empty, Full};
+use http_client::redirect::{self, Location, escape_reference};
 use http_connection::ClientConnection;
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};

@@ -3,9 +3,9 @@
 use std::io::{self, Read, Write};
 use std::path::Path;
 
-use tokio_util::sync::CancellationToken;
 use image_store::compression::{self, Compression};
 use offload::fs::File;
+use tokio_util::sync::CancellationToken;
 
 /// The end of the output that is written only after the checksums have passed, so that the reader never sees a damaged
 /// archive as complete. It is far more than tar's end marker and padding.
@@ -73,7 +73,7 @@ mod tests {
         for (format, between) in [(Compression::Gzip, &[][..]), (Compression::Zstd, &skippable[..])] {
             let input = [compress(format, &long), between.to_vec(), compress(format, b"end")].concat();
             let mut output = Vec::new();
-            format.decompress(&input[..], &mut output).expect("valid");
+            decompress(&input[..], &mut output).expect("valid");
             assert!(output == [&long[..], &b"end"[..]].concat(), "{format:?}");
         }
     }
@@ -88,7 +88,7 @@ mod tests {
             flipped[500] ^= 1;
             for damaged in [&whole[..whole.len() - 1], &whole[..500], &flipped[..]] {
                 let mut output = Vec::new();
-                assert!(format.decompress(damaged, &mut output).is_err(), "{format:?}");
+                assert!(decompress(damaged, &mut output).is_err(), "{format:?}");
                 assert!(output.is_empty(), "{format:?}");
             }
         }

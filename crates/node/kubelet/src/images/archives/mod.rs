@@ -321,7 +321,7 @@ async fn run_loader_program(loader: &ImageLoader, path: &Path) -> Result<Output>
             bail!("damaged or incomplete: the blob sha256:{digest} does not match its digest");
         }
         return Ok(LinuxRunner.run(&loader.command(Some(path))?.timeout(IMPORT_TIMEOUT)).await?);
-}
+    }
 
     let input = offload::fs::File::open(path)?;
     let (reader, writer) = io::pipe()?;

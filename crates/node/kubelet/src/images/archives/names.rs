@@ -16,8 +16,9 @@ const MAX_INDEX_BYTES: u64 = 4 << 20;
 /// The names as the archive spells them. An image that `docker save` exported by its ID is named by that.
 pub(crate) fn read_image_names(path: &Path) -> Result<BTreeSet<String>> {
     let file = File::open(path)?;
-    if !is_compressed(path)? {return read_tar(file);
-}
+    if !is_compressed(path)? {
+        return read_tar(file);
+    }
 
     let (mut reader, writer) = io::pipe()?;
     let decompression = std::thread::Builder::new().spawn(move || decompress(file, writer))?;

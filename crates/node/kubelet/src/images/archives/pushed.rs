@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use api_machinery::image_name::full_image_name;
 use anyhow::{Context as _, Result};
+use api_machinery::image_name::full_image_name;
 use cri::messages::Image;
 use host::files::damage::{self, Format};
 use image_store::parts::ImageParts;

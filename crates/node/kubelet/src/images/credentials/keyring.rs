@@ -1,9 +1,9 @@
 //! The keyring: matches image repositories against the patterns that credentials are stored under. Pure.
 
-use wildmatch::WildMatch;
 use api_machinery::image_name::{DOCKER_HUB, DOCKER_HUB_LEGACY};
 use cri::messages::AuthConfig;
 use small_code::StableSort;
+use wildmatch::WildMatch;
 
 /// Whether a pattern such as `*.example.com:5000/team` matches a repository: each host label may have wildcards, the
 /// port must be equal, and the path is a prefix. See upstream's `URLsMatch`.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use api_machinery::image_name::ImageName;
 use anyhow::{anyhow, bail};
 use api_client::Context;
 use api_machinery::duration::parse_nanoseconds;
+use api_machinery::image_name::ImageName;
 use cri::messages::AuthConfig;
 use host::process::{Command, Runner};
 use jiff::{SignedDuration, Timestamp};

@@ -6,7 +6,6 @@ use cri::Error;
 use cri::messages::{ContentInfo, Ingest, ListIngestsRequest};
 use serde::Deserialize;
 
-
 /// The label in which containerd records a blob's repository; the registry's name follows.
 const SOURCE_LABEL_PREFIX: &str = "containerd.io/distribution.source.";
 /// The label that only manifests have: it references the image configuration.

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 use anyhow::anyhow;
 use small_code::StableSort;
 use toml::de::{DeTable, DeValue};
+use toml_writer::{ToTomlKey as _, ToTomlValue as _, TomlKeyBuilder, TomlStringBuilder};
 
 /// The CRI plugin's name in version 2 of containerd's configuration, which containerd 1.6 to 2 all read.
 pub(super) const CRI: &str = "io.containerd.grpc.v1.cri";

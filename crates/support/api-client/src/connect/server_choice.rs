@@ -61,8 +61,13 @@ async fn connect_to(
         }
     }
 
-    if let Some(socket) = socket {
-        failover.record_connection(target, &socket);
-    }
-    Ok((connection, driver))
+    let Some(socket) = socket else { return Ok((connection, driver)) };
+    failover.record_connection(target, &socket);
+
+    // The failover has only a weak handle, so this one lasts as long as the connection.
+    let driver = async move {
+        let _socket = socket;
+        driver.await
+    };
+    Ok((connection, driver.boxed()))
 }

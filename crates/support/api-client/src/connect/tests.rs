@@ -394,3 +394,31 @@ async fn a_certificate_of_another_authority_is_known_by_its_type() {
     let handshake = error.chain().find_map(|cause| cause.downcast_ref::<HandshakeError>());
     assert!(handshake.is_some_and(HandshakeError::is_from_other_authority), "{error:#}");
 }
+
+#[tokio::test]
+async fn leaving_a_server_ends_the_requests_that_it_has_not_responded_to() {
+    let fixture = Fixture::start().await;
+    let (address, listener) = listen().await;
+    let failover = Arc::new(Failover::default());
+    let cluster = json!({"server": format!("https://{address}"), "insecure-skip-tls-verify": true});
+    let mut config = fixture.tool_config(&cluster, &json!({"token": "t"}));
+    config.endpoint.failover = Some(failover.clone());
+    let client = from_parsed(&config).expect("a client");
+
+    let hang_until_closed = async {
+        let (stream, _) = listener.accept().await.expect("a connection");
+        let mut stream = fixture.acceptor.accept(stream).await.expect("a handshake");
+        stream.read_u8().await.expect("a request");
+
+        failover.set_servers(vec![fixture.address]);
+        failover.switch_to_next();
+        std::future::pending::<()>().await;
+    };
+    // The request's own deadline is longer.
+    tokio::select! {
+        response = tokio::time::timeout(std::time::Duration::from_secs(20), get(&client)) => {
+            response.expect("the connection is closed").expect_err("no response");
+        }
+        () = hang_until_closed => {}
+    }
+}

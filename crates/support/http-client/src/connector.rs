@@ -1,4 +1,4 @@
-//! Opens every HTTP connection, also those to API servers: TCP, then a proxy if one applies, then TLS.
+//! Opens the connections of the pooled client and of the API client: TCP, then a proxy if one applies, then TLS.
 
 use std::io;
 use std::pin::Pin;

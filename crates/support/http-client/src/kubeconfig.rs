@@ -12,7 +12,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-const MAX_FILE_BYTES: u64 = 16 << 20;
 /// The fields that name files, which are relative to their own kubeconfig.
 const FILE_FIELDS: [&str; 5] = [
     "/cluster/certificate-authority",
@@ -38,10 +37,10 @@ pub enum ReadError {
         /// The cause.
         error: io::Error,
     },
-    /// It exceeds the limit.
-    #[error("the file is larger than 16 MiB")]
-    TooLarge,
-    /// It is not YAML.
+    /// It has relative file names, which cannot be completed.
+    #[error("the path of its directory is not UTF-8, so the file names in it must be absolute")]
+    NotUtf8,
+    /// It is too large, or not YAML.
     #[error(transparent)]
     Yaml(#[from] DecodeError),
     /// It is a list or a scalar.
@@ -59,40 +58,39 @@ pub enum ReadError {
 pub fn read(path: &Path) -> Result<Value, ReadError> {
     let mut bytes = Vec::new();
     let file = offload::fs::File::open(path).map_err(ReadError::Unreadable)?;
-    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes).map_err(ReadError::Unreadable)?;
-    if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(ReadError::TooLarge);
-    }
+    file.take(decode::MAX_BYTES as u64 + 1).read_to_end(&mut bytes).map_err(ReadError::Unreadable)?;
     parse(&bytes, path)
 }
 
 /// Like [`read`], for the contents of the file at `path`.
 pub fn parse(bytes: &[u8], path: &Path) -> Result<Value, ReadError> {
-    if bytes.trim_ascii().is_empty() {
+    let text = decode::yaml::text(bytes)?;
+    if text.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
-    let mut config = decode::yaml(decode::yaml::text(bytes)?.as_bytes(), None)?.value;
+    let mut config = decode::yaml(text.as_bytes(), None)?.value;
     if !config.is_object() && !config.is_null() {
         return Err(ReadError::NotKubeconfig);
     }
 
     let absolute = std::path::absolute(path).map_err(ReadError::Unreadable)?;
-    resolve_file_fields(&mut config, absolute.parent().unwrap_or(&absolute));
+    resolve_file_fields(&mut config, absolute.parent().unwrap_or(&absolute))?;
     Ok(config)
 }
 
-fn resolve_file_fields(config: &mut Value, directory: &Path) {
+fn resolve_file_fields(config: &mut Value, directory: &Path) -> Result<(), ReadError> {
     for kind in ["clusters", "users"] {
         for entry in config.get_mut(kind).and_then(Value::as_array_mut).into_iter().flatten() {
             for field in FILE_FIELDS {
                 let Some(Value::String(name)) = entry.pointer_mut(field) else { continue };
                 // A bare command is looked up in PATH.
                 if !name.is_empty() && (name.contains('/') || !field.ends_with("command")) {
-                    *name = directory.join(&*name).to_string_lossy().into_owned();
+                    *name = directory.join(&*name).to_str().ok_or(ReadError::NotUtf8)?.to_owned();
                 }
             }
         }
     }
+    Ok(())
 }
 
 /// The first file to set the current context wins, and so does the first entry of a name.
@@ -126,7 +124,7 @@ pub fn selected<'a>(file: &'a Value, kind: &str) -> Result<Option<&'a Value>, Re
 }
 
 /// The cluster, user or context of this name, or the first one.
-pub(crate) fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
+pub fn find_entry<'a>(file: &'a Value, kind: &str, name: Option<&str>) -> Option<&'a Value> {
     let mut entries = file[format!("{kind}s")].array_or_empty().iter();
     let found = entries.find(|entry| name.is_none_or(|name| entry.str_field("name") == name));
     Some(&found?[kind])

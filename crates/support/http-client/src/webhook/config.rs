@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::credentials::authorization_header;
 use crate::dial::is_https;
-use crate::kubeconfig::{self, current_context, data_or_file, find_entry, non_empty_field, selected};
+use crate::kubeconfig::{self, current_context, data_or_file, find_entry, non_empty_field};
 
 const UNSUPPORTED: [&str; 6] = ["exec", "auth-provider", "as", "as-uid", "as-groups", "as-user-extra"];
 
@@ -63,13 +63,17 @@ impl Kubeconfig {
 
 /// The cluster and the user. A missing user is `null`: as in client-go, a context may name one that does not exist.
 fn select_entries(file: &Value) -> Result<(&Value, &Value)> {
-    let name = current_context(file)?.and_then(|context| non_empty_field(context, "cluster"));
-    let cluster = match (find_entry(file, "cluster", name), name) {
+    let context = current_context(file)?;
+    let name_of = |kind| context.and_then(|context| non_empty_field(context, kind));
+    let cluster = match (find_entry(file, "cluster", name_of("cluster")), name_of("cluster")) {
         (Some(cluster), _) => cluster,
         (None, Some(name)) => bail!("cluster {name:?} not found"),
         (None, None) => bail!("no cluster found"),
     };
-    Ok((cluster, selected(file, "user")?.unwrap_or(&Value::Null)))
+
+    let is_anonymous = context.is_some() && name_of("user").is_none();
+    let user = if is_anonymous { None } else { find_entry(file, "user", name_of("user")) };
+    Ok((cluster, user.unwrap_or(&Value::Null)))
 }
 
 fn parse_server_url(cluster: &Value) -> Result<Uri> {
@@ -104,6 +108,8 @@ mod tests {
                    users: [{name: u, user: {tokenFile: token}}]\ncontexts: [{name: c, context: {cluster: b}}]\n";
         assert_eq!(read(two), Ok(("http://a/x".to_owned(), Some(HeaderValue::from_static("Bearer secret")))));
         assert_eq!(read(&format!("{two}current-context: c")), Ok(("https://b/y".to_owned(), None)));
+        let unnamed_user = format!("{}current-context: c", two.replace("name: u, ", ""));
+        assert_eq!(read(&unnamed_user), Ok(("https://b/y".to_owned(), None)));
         for (text, message) in [
             (format!("{two}current-context: d"), "context \"d\" not found"),
             (two.replace("tokenFile: token", "exec: {command: a}"), "user.exec is not supported"),

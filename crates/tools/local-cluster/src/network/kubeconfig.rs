@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
-use base64::Engine as _;
+use api_client::kubeconfig::Kubeconfig;
 use host::notify::Watch;
 
 use crate::layout::Layout;
@@ -54,15 +54,10 @@ pub fn set_port(layout: &Layout, port: u16) -> Result<()> {
 }
 
 pub fn write_credential_files(layout: &Layout, admin_kubeconfig: &str) -> Result<()> {
-    let config = api_machinery::decode::yaml(admin_kubeconfig.as_bytes(), None)?.value;
-    let decode = |field: &serde_json::Value| -> Result<String> {
-        let encoded = field.as_str().context("the admin kubeconfig lacks a credential")?;
-        Ok(String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded)?)?)
-    };
-    let authority = decode(&config["clusters"][0]["cluster"]["certificate-authority-data"])?;
-    let user = &config["users"][0]["user"];
-    let certificate = decode(&user["client-certificate-data"])?;
-    let key = decode(&user["client-key-data"])?;
+    let config = Kubeconfig::parse(admin_kubeconfig, &layout.kubeconfig())?;
+    let (certificate, key) = config.certificate()?;
+    let authority = String::from_utf8(config.endpoint.authority)?;
+    let (certificate, key) = (String::from_utf8(certificate)?, String::from_utf8(key)?);
 
     pki::write_if_changed(&layout.directory.join(CA_FILE), &authority)?;
     pki::write_if_changed(&layout.directory.join(KEY_FILE), &key)?;

@@ -203,7 +203,7 @@ fn unusable_pull_secrets(pod: &PodSubject<'_>, image: &str) -> Vec<Cause> {
 
 /// The image's registry, if the Secret is only for others.
 fn lacks_registry<'a>(secret: &Value, image: &'a str) -> Option<&'a str> {
-    let (registry, _) = image.split_once('/').filter(|(host, _)| host.contains(['.', ':']))?;
+    let registry = ImageName::split(image).registry?;
     let k8s_openapi::ByteString(file) =
         serde_json::from_value(secret["data"][".dockerconfigjson"].clone()).ok()?;
     if file.len() > MAX_DOCKER_CONFIG_BYTES {

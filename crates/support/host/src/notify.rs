@@ -1,6 +1,8 @@
 //! Change notifications for files and directories (inotify). They report that something changed, not what.
 //!
 //! Pods that run as root share root's inotify instances and watches with Skiff. While those are used up, a watch polls.
+//!
+//! It reads no file.
 
 use std::io;
 use std::os::fd::OwnedFd;

@@ -1,4 +1,6 @@
 //! The controllers of service accounts, tokens, certificates and roles.
+//!
+//! They know `framework`, and no controller of another part.
 
 pub mod bootstrap_tokens;
 pub mod certificates;

@@ -1,4 +1,6 @@
 //! The controllers of Services' endpoints and address ranges.
+//!
+//! They know `framework`, and no controller of another part.
 
 pub mod endpoint_slice;
 pub mod endpoint_slice_mirroring;

@@ -1,4 +1,6 @@
 //! The controllers of nodes and their devices, and of the pods that have lost either.
+//!
+//! They know `framework`, and no controller of another part.
 
 pub mod device_taint_eviction;
 pub mod node_ipam;

@@ -1,4 +1,6 @@
 //! The controllers that create, scale and protect pods.
+//!
+//! They know `framework`, and no controller of another part.
 
 pub mod cron_job;
 pub mod daemon_set;

@@ -1,7 +1,7 @@
 //! The image manager: pull policy, and pulls with credentials and backoff.
 //!
-//! This part also owns credentials, garbage collection, and the images that arrive as archives. It knows no container and no
-//! volume.
+//! This part also owns credentials, garbage collection, and the images that arrive as archives. It starts no container, and knows
+//! no volume.
 
 pub(crate) mod archives;
 pub mod credentials;

@@ -66,7 +66,7 @@ pub(crate) fn memory_ceiling(hierarchy: &Hierarchy, names: &PodCgroupNames) -> u
 
 /// The machine as the Node offers it to pods.
 pub(crate) fn offered_machine(memory_ceiling: u64) -> std::io::Result<Machine> {
-    let machine = crate::rules::cpu_set::machine_with_online_cpus()?;
+    let machine = crate::shared::online_cpus::machine_with_online_cpus()?;
     Ok(Machine { memory: machine.memory.min(memory_ceiling), ..machine })
 }
 

@@ -88,7 +88,7 @@ impl SharedFlags {
 
         override_with(&mut config.max_pods, &self.max_pods);
         if file.pods_per_core > 0 {
-            let cpus = crate::rules::cpu_set::machine_with_online_cpus()
+            let cpus = crate::shared::online_cpus::machine_with_online_cpus()
                 .context("podsPerCore: cannot count the CPUs")?
                 .cpus;
             let limit = file.pods_per_core.saturating_mul(u32::try_from(cpus).unwrap_or(u32::MAX));

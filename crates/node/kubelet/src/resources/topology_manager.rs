@@ -15,9 +15,9 @@ use crate::config::topology_manager::{DEFAULT_MAX_NODES, MAX_NODES, Policy, Scop
 use crate::resources::cpu_manager::{self, CpuManager, exclusive_count};
 use crate::resources::devices::{self, DeviceAdmission, DeviceManager, requested_devices};
 use crate::resources::numa::{AffinityError, Aligner, Demand, NumaSet};
-use crate::rules::cpu_set::{self, SYSFS_DEVICES};
 use crate::rules::pod::{all_containers, uid};
 use crate::rules::podspec::peak_sum;
+use crate::shared::online_cpus::{self, SYSFS_DEVICES};
 
 /// Every subset of the nodes is considered for each container.
 const SUPPORTED_NODES: usize = 16;
@@ -63,7 +63,7 @@ fn discover(settings: TopologySettings, directory: &Path) -> anyhow::Result<Alig
         return Ok(Aligner { settings, distances });
     }
 
-    let online = cpu_set::read(&directory.join("online"))?;
+    let online = online_cpus::read(&directory.join("online"))?;
     if online.len() > SUPPORTED_NODES || online.iter().any(|id| id > NumaSet::MAX_ID) {
         bail!("at most {SUPPORTED_NODES} NUMA nodes with IDs up to {} are supported", NumaSet::MAX_ID);
     }

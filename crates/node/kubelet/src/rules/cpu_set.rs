@@ -9,7 +9,6 @@ use small_code::CollectBTree;
 
 /// The highest CPU number that Linux supports.
 const MAX_CPU: u32 = 8191;
-pub(crate) const SYSFS_DEVICES: &str = "/sys/devices/system";
 
 /// A set of logical CPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -127,22 +126,6 @@ impl From<CpuSet> for String {
     }
 }
 
-/// Reads a CPU list of the kernel.
-pub(crate) fn read(path: &std::path::Path) -> std::io::Result<CpuSet> {
-    offload::fs::read_to_string(path)?.parse().map_err(std::io::Error::other)
-}
-
-/// The machine, with all its online CPUs. Those that the kubelet's own process may use are often fewer: it is confined to the
-/// reserved CPUs, or has a CPU quota, and neither applies to pods.
-pub(crate) fn machine_with_online_cpus() -> std::io::Result<host::system::Machine> {
-    let mut machine = host::system::machine()?;
-    match read(&std::path::Path::new(SYSFS_DEVICES).join("cpu/online")) {
-        Ok(online) => machine.cpus = online.len(),
-        Err(error) => tracing::debug!(%error, "failed to read the online CPUs; counting this process's"),
-    }
-    Ok(machine)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -155,14 +138,5 @@ mod tests {
         for list in ["3-1", "1,", "a", "-1", "0-8192", "1.3"] {
             list.parse::<CpuSet>().expect_err(list);
         }
-    }
-
-    #[test]
-    fn the_machine_has_cpus_that_the_kubelet_may_not_use() {
-        let online = read("/sys/devices/system/cpu/online".as_ref()).expect("sysfs");
-        let mut only_one = rustix::thread::CpuSet::new();
-        only_one.set(rustix::thread::sched_getcpu());
-        rustix::thread::sched_setaffinity(None, &only_one).expect("a thread may narrow its affinity");
-        assert_eq!(machine_with_online_cpus().expect("a machine").cpus, online.len());
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod log_links;
 pub(crate) mod log_reader;
 pub(crate) mod metrics;
 pub(crate) mod object_cache;
+pub(crate) mod online_cpus;
 pub(crate) mod pod_certificates;
 pub(crate) mod runtime;
 pub(crate) mod runtime_class;

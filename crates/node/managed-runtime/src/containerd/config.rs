@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn paths_cannot_break_out_of_their_quotes() {
-        assert_eq!(quote("a\"b\\c\nd"), r#""a\"b\\c\u000Ad""#);
+        assert_eq!(quote("a\"b\\c\nd"), r#""a\"b\\c\nd""#);
     }
 
     #[test]

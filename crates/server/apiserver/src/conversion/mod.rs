@@ -3,6 +3,8 @@
 //!
 //! As upstream, everything between decoding and storing sees the request's version. A webhook may change only the
 //! labels and annotations of the metadata.
+//!
+//! It knows no admission, and stores nothing.
 
 mod cache;
 

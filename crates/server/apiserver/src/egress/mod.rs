@@ -2,6 +2,8 @@
 //! it has one, and directly otherwise.
 //!
 //! No name is resolved here: a destination is an address that was read from API objects and checked once.
+//!
+//! It knows no admission and no verb.
 
 pub(crate) mod client;
 pub(crate) mod connect;

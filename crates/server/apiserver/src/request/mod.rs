@@ -55,6 +55,7 @@ use crate::proxy::aggregation::{self, ApiServiceIndex, BackendClient, RemoteApiS
 use crate::proxy::{self, Proxy, ProxyRequest};
 use crate::registry::{self, Registry, Reply};
 use crate::response::{self, Responder, encode, indent, websocket};
+use crate::storage::loopback;
 use crate::types::body::with_guard;
 use crate::types::history::FORGET_PATH;
 use crate::types::lifecycle::Lifecycle;
@@ -172,13 +173,7 @@ impl RequestHandler {
             && parts.uri.path().starts_with(JOIN_PATH)
         {
             let _permit = self.flow.enter_unauthenticated(&parts)?;
-            return Box::pin(join::serve(
-                handler,
-                self.client(crate::storage::loopback::identity()),
-                parts,
-                body,
-            ))
-            .await;
+            return Box::pin(join::serve(handler, self.client(loopback::identity()), parts, body)).await;
         }
 
         path::take_last_known_prefix(&mut parts)?;
@@ -315,7 +310,7 @@ impl RequestHandler {
             handler.aggregation.find_for_path(request.uri().path())?;
 
             let mut request = request.clone().map(crate::types::body::full);
-            request.extensions_mut().insert(InProcessUser(crate::storage::loopback::identity()));
+            request.extensions_mut().insert(InProcessUser(loopback::identity()));
             request.extensions_mut().insert(NestedRequest);
             Some(handler.handle(request))
         };

@@ -2,6 +2,8 @@
 //!
 //! Plain JSON is sent as stored, with the `resourceVersion` spliced in. Protobuf and tables are written from the
 //! stored bytes too. Only other versions and YAML decode the object.
+//!
+//! It does not route, and writes no object.
 
 mod audited;
 mod chunks;

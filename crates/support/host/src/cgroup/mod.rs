@@ -1,5 +1,7 @@
 //! cgroups v1 and v2: create, limit and remove them, through cgroupfs or systemd. The kubelet chooses names and limits;
 //! container cgroups belong to the runtime.
+//!
+//! It knows no pod.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,6 @@
 //! What the built-in container runtime needs of Linux and cannot do in safe Rust, and its monitor program.
+//!
+//! It knows no cgroup, no network and no CRI message.
 
 mod architecture;
 pub mod device_filter;

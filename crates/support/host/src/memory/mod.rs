@@ -1,4 +1,6 @@
 //! The allocator, returning unused memory to the kernel, and the memory limit of the process.
+//!
+//! It concerns only this process, and knows no other.
 
 mod allocator;
 mod limit;

@@ -125,7 +125,7 @@ impl CacheKeyType {
         match self {
             Self::Image => repository.to_owned(),
             Self::Registry => ImageName::split(repository).full_registry().to_owned(),
-            // This cannot collide with a registry, whose name has a dot or a port, or is `localhost`.
+            // This cannot collide with a registry, whose name has a dot, a port or a capital, or is `localhost`.
             Self::Global => "global".to_owned(),
         }
     }

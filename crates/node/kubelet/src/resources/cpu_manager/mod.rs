@@ -27,10 +27,11 @@ use self::policy::{Assignments, PodCpus, PolicyError, StaticPolicy};
 use self::topology::{Topology, TopologyError};
 use crate::config::Config;
 use crate::resources::numa::{NumaSet, Supply};
-use crate::rules::cpu_set::{CpuSet, SYSFS_DEVICES};
+use crate::rules::cpu_set::CpuSet;
 use crate::rules::lifecycle::resize::Grants;
 use crate::rules::pod::uid;
 use crate::rules::podspec::quantity;
+use crate::shared::online_cpus::SYSFS_DEVICES;
 use crate::shared::runtime::Runtime;
 use crate::shared::worker_registry::WorkerRegistry;
 

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use node_files::files;
 use offload::PathExt;
 
-use crate::rules::cpu_set::{self, CpuSet};
+use crate::rules::cpu_set::CpuSet;
+use crate::shared::online_cpus;
 
 /// A kind of group of CPUs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +55,7 @@ impl Topology {
     /// Reads the topology below `devices`, which is /sys/devices/system.
     pub fn discover(devices: &Path) -> Result<Self, TopologyError> {
         let path = devices.join("cpu/online");
-        let online = cpu_set::read(&path).map_err(|cause| TopologyError { path, cause })?;
+        let online = online_cpus::read(&path).map_err(|cause| TopologyError { path, cause })?;
 
         let mut cpus = Vec::new();
         for cpu in online.iter() {
@@ -88,7 +89,7 @@ impl Topology {
 }
 
 fn read_cpu_location(cpu_dir: &Path, online: &CpuSet) -> io::Result<Location> {
-    let siblings = cpu_set::read(&cpu_dir.join("topology/thread_siblings_list"))?.intersection(online);
+    let siblings = online_cpus::read(&cpu_dir.join("topology/thread_siblings_list"))?.intersection(online);
     let core = siblings.iter().next().ok_or_else(|| io::Error::other("the CPU is in no core"))?;
 
     // Some virtual machines and ARM boards report the package -1.

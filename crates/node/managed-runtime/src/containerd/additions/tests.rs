@@ -64,7 +64,7 @@ fn credentials_stay_text_and_go_to_the_host_that_is_contacted() {
     let additions = read(file, &[], false).expect("valid");
     let text = additions.merge(BASE.to_owned(), Path::new("/h"));
     let expected =
-        ".configs.\"registry-1.docker.io\".auth]\npassword = \"a\\\"\\u000A[b]\"\nusername = \"007\"\n";
+        ".configs.\"registry-1.docker.io\".auth]\npassword = \"a\\\"\\n[b]\"\nusername = \"007\"\n";
     assert!(text.ends_with(expected) && !text.contains("config_path"), "{text}");
     assert!(!format!("{additions:?}").contains("007"));
 }

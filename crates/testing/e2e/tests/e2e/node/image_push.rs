@@ -186,7 +186,7 @@ fn imported_and_pushed_layers_are_not_sent(site: &Site<'_>) {
     site.cluster.inside(&format!("gzip {second}"));
     let output = site.succeeds(
         &format!("push - --node shop <{second}.gz"),
-        "lacks 1 of 3 layers…has a.test/web:2; sent …kB",
+        "lacks 1 of 3 layers…has a.test/web:2; sent …KiB",
     );
     assert!(!output.contains("skiff-node"), "{output}");
     assert_eq!(site.version_in("a.test/web:2"), "two");

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use crate::node::stats::Sample;
 use crate::resources::cpu_manager::topology::{Level, Topology};
-use crate::rules::cpu_set::{SYSFS_DEVICES, machine_with_online_cpus};
 use crate::shared::metrics::{Kind, Page};
+use crate::shared::online_cpus::{SYSFS_DEVICES, machine_with_online_cpus};
 
 pub(super) fn write(page: &mut Page, sample: &Sample) -> io::Result<()> {
     let machine = machine_with_online_cpus()?;

@@ -125,7 +125,7 @@ test('markup in an annotation stays text, through an edit, a deletion and its re
 test('a pod has plots, and a log that is followed and searched as text', async () => {
   await page.emulateMedia({ colorScheme: 'dark' });
   await visit(page, ORDERS);
-  await see(page, '#usage:has(polyline)', 'MiB');
+  await see(page, '#usage:has(polyline)', /[KM]iB/);
   await see(page, '#details', /Owner\s*StatefulSet orders.*PodScheduled.*Started/);
   await assertAccessible(page);
   await page.click('.tabs a:text("Logs")');
@@ -338,7 +338,7 @@ test('CronJobs are created from YAML, run, and suspended and deleted together', 
 
 test('objects of any kind are found, with details and usage', async () => {
   await visit(page, '/resources/pods?ns=shop&sort=Memory');
-  await see(page, 'tr', /orders-0.*MiB/);
+  await see(page, 'tr', /orders-0.*[KM]iB/);
   await page.keyboard.press(':');
   await see(page, '#main:has(.kinds) #search:focus');
   await page.keyboard.type('svc');

@@ -29,7 +29,7 @@ struct Arguments {
 enum Task {
     /// Check the dependency table, import cycles, module documentation and lengths
     Tidy,
-    /// List the import cycles between top-level modules
+    /// List import cycles, and imports against the order of parts
     Cycles {
         /// Check only this crate
         name: Option<String>,

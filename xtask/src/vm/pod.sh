@@ -11,7 +11,7 @@ data=/data
 # Only the machine that follows power-cut.sh has it.
 disk=/dev/nvme0n1
 export KUBECONFIG=$data/server/cred/admin.kubeconfig
-# Each start of kubectl takes seconds here, a third of them in Go's collector.
+# Each start of kubectl takes seconds here, partly in Go's collector.
 kubectl='env GOGC=800 kubectl --request-timeout=120s'
 
 diagnose() {

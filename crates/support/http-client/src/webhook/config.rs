@@ -1,7 +1,8 @@
 //! What a kubeconfig means for a webhook: its cluster is the remote service, and its user is the API server.
 //!
-//! Unlike for an API client, the server may be plain HTTP or unverified, the CA and the user are optional, a certificate is sent together with a token or a password,
-//! `tokenFile` overrides `token`, and `exec` is an error. A context without a cluster name selects the first cluster.
+//! Unlike for an API client, the server may be plain HTTP or unverified, the CA and the user are optional, a certificate is
+//! sent together with a token or a password, `tokenFile` overrides `token`, and `exec` is an error. A context without a cluster
+//! name selects the first cluster.
 
 use std::path::Path;
 
